@@ -142,6 +142,7 @@ impl Request {
         match self {
             Self::RegisterSession | Self::Query { .. } | Self::SaveSnapshot { .. } => false,
             Self::Credentials { changed } => changed.is_some(),
+            Self::Tokens(change) => change.made.is_some() || !change.revoked.is_empty(),
             _ => true,
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raft_client::{Client, ClientError, Notice};
 use tonic::Status;
 use wire::calls::REQUESTS_MAX;
-use wire::raft::{ErrorKind, NodeReference, NodeStatus, ResultKind, StatusReply};
+use wire::raft::{ErrorKind, NodeReference, NodeStatus, ResultKind, StatusReply, TokensRequest};
 
 const ENTRY: Bytes = Bytes::from_static(b"PUT k v");
 
@@ -91,6 +91,23 @@ async fn registering_may_be_repeated_freely_and_leaves_no_doubt() {
     // The client must not report a missing majority when the node was only silent.
     assert!(matches!(error, ClientError::TimedOut(_)), "{error}");
     assert_eq!(node.sessions().len(), 1, "no entry left");
+}
+
+#[tokio::test]
+async fn only_a_change_of_the_join_tokens_leaves_doubt() {
+    for (revoked, has_doubt) in [("", false), ("01010101", true)] {
+        let node = Fake::start().await;
+        // A revocation that has worked is refused when it is repeated.
+        node.will_refuse(ErrorKind::OutcomeUnknown, "stepped down")
+            .will_refuse(ErrorKind::Invalid, "there is no such token");
+        let request = TokensRequest {
+            revoked: revoked.into(),
+            ..TokensRequest::default()
+        };
+        let error = client(&[&node], 5000).tokens(request).await.unwrap_err();
+        let is_unknown = matches!(error, ClientError::OutcomeUnknown(_));
+        assert_eq!(is_unknown, has_doubt, "{error}");
+    }
 }
 
 #[tokio::test]

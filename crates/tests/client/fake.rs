@@ -441,6 +441,7 @@ impl Raft for Service {
     }
 
     async fn tokens(&self, _: Request<TokensRequest>) -> Result<Response<TokensReply>, Status> {
+        self.step(&self.0.steps).await?;
         Err(Status::unimplemented("this node is not secure"))
     }
 
