@@ -284,7 +284,8 @@ impl ClientService {
         // 0: the state machine fails on no entry.
         let failing_index = self.shared.machine.borrow().poison;
         if failing_index == 0 {
-            let sentence = "the leader's state machine fails at no entry: there is nothing to skip";
+            let sentence = "the leader's state machine fails at no entry: there is nothing to skip. If it has just \
+                            started, it may not have reached the entry yet: try again when raft-client status shows its alarm";
             return self.refuse(ErrorKind::Invalid, sentence);
         }
         if failing_index != index {

@@ -55,7 +55,7 @@ pub async fn wait(
     let shared = DaemonState::new(node, no_boot, config.clone(), addresses)?;
     let sentence = format!(
         "a person took this node out of its cluster, and it stays out. To bring it back, as a new node, remove the \
-         file {}",
+         file {} (otherwise stop the node, and take its address out of RAFT_ENDPOINTS)",
         marker.display()
     );
     let service = OutOfService::new(shared, ROLE, REFUSAL);
