@@ -107,11 +107,12 @@ impl S3Route for Node {
     }
 }
 
-/// The least role with which a key may use this method on a file, or on a bucket. A POST to a bucket deletes files.
+/// The least role with which a key may use this method on a file, or on a bucket. A POST to a bucket deletes files. For a PUT
+/// to a bucket, [`Node::make_bucket`] has a check of its own.
 fn needed_role(method: &Method, is_file: bool) -> Role {
     match (method.as_str(), is_file) {
         ("GET" | "HEAD", _) => Role::Reader,
-        ("POST", _) | (_, true) => Role::Writer,
+        ("POST" | "PUT", _) | (_, true) => Role::Writer,
         _ => Role::Admin,
     }
 }

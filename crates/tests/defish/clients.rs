@@ -119,10 +119,33 @@ fn answer_to(files: &Files, sent: Sent) -> Answer {
 }
 
 fn new_key(files: &Files, node: usize) -> Key {
-    let made = files.says(node, &["keys", "create", "anna", "--role", "admin"]);
+    new_key_with(files, node, "--role=admin")
+}
+
+fn new_key_with(files: &Files, node: usize, option: &str) -> Key {
+    let made = files.says(node, &["keys", "create", "anna", option]);
     let mut halves = made.lines().map(|it| it.split_once('=').unwrap().1.into());
     let (id, secret) = (halves.next().unwrap(), halves.next().unwrap());
     Key { id, secret }
+}
+
+#[test]
+fn a_writer_may_make_only_a_bucket_that_is_there_already() {
+    let files = Files::started(1);
+    for (option, line, status) in [
+        ("--role=writer", "PUT /photos", 403),
+        ("--role=writer", "GET /photos", 404),
+        ("--role=admin", "PUT /photos", 200),
+        ("--role=writer", "PUT /photos", 200),
+        ("--bucket=photos", "PUT /photos", 200),
+        ("--bucket=other", "PUT /photos", 403),
+        ("--role=reader", "PUT /photos", 403),
+        ("--role=writer", "PUT /photos?policy=", 501),
+        ("--role=writer", "DELETE /photos", 403),
+    ] {
+        let sent = send(&files, 1, &new_key_with(&files, 1, option), line, b"");
+        assert_eq!(answer_to(&files, sent).status, status, "{option} {line}");
+    }
 }
 
 /// The files of the parts on the disk of a node.

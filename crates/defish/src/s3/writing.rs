@@ -95,12 +95,23 @@ impl Node {
             let sentence = "the address names no file, and nothing was stored: write /BUCKET/NAME, or let the client use path style";
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
-        self.current_key(&path.signer).await?;
-        let name = &request.bucket;
-        match self.index.append_once(Order::MakeBucket(path.bucket)).await {
+        let (name, index) = (&request.bucket, &self.index);
+        let made = match self.current_key(&path.signer).await?.role() {
+            Role::Admin => index
+                .append_once(Order::MakeBucket(path.bucket))
+                .await
+                .map(drop),
+            // rclone sends this request before it uploads a single file. So a writer succeeds if there is nothing to do.
+            _ => index.find(name, "").await.map(drop),
+        };
+        match made {
+            Err(error) if error.is(Why::NoSuchBucket) => {
+                let advice = "only a key with the role admin may make it";
+                return Err(s3_error!(AccessDenied, "{error}, and {advice}"));
+            }
             // In us-east-1, Amazon S3 reports success if the caller owns the bucket already. Here, whoever may make buckets owns all.
             Err(error) if error.is(Why::BucketExists) => {}
-            made => drop(made?),
+            made => made?,
         }
         Ok(with_header("location", format!("/{name}")))
     }
