@@ -214,7 +214,8 @@ def listings():
         assert [it["Prefix"] for page in pages for it in page.get("CommonPrefixes", [])] == ["a/", "b/", "ü/"]
     # The library for Java decodes the prefix of an answer, and asks for the next page with it.
     for listing in (other.list_objects, other.list_objects_v2, other.list_object_versions):
-        assert urllib.parse.unquote_plus(listing(Bucket="names", Prefix="c++ %3A/", EncodingType="url")["Prefix"]) == "c++ %3A/"
+        for prefix in ("c++ %3A/", "not in XML \x01/", "not in XML \ufffe/"):
+            assert urllib.parse.unquote_plus(listing(Bucket="names", Prefix=prefix, EncodingType="url")["Prefix"]) == prefix
     refused("BucketNotEmpty", one.delete_bucket, Bucket="names")
     gone = one.delete_objects(Bucket="names", Delete={"Objects": [{"Key": name} for name in names + ["none"]]})
     assert len(gone["Deleted"]) == len(names) + 1 and "Errors" not in gone

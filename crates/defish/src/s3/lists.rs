@@ -89,8 +89,10 @@ impl Node {
         Xml::response(&format!("List{root_tag}Result"), |xml| {
             xml.add(bucket_tag, &request.bucket);
             // `encoded` URL-encodes a name if the client has asked for that. Some clients decode the prefix of ListObjects, and boto3
-            // does not. So it is encoded only if decoding would change it.
-            match marker_tag == "Marker" && !prefix.contains(['%', '+']) {
+            // does not. So it is encoded only if decoding would change it, or if XML forbids one of its characters.
+            let is_control = |it| it < ' ' && !"\t\n\r".contains(it);
+            let needs_encoding = |it| is_control(it) || "%+\u{fffe}\u{ffff}".contains(it);
+            match marker_tag == "Marker" && !prefix.contains(needs_encoding) {
                 true => xml.add("Prefix", prefix),
                 false => xml.add("Prefix", encoded(request, prefix)),
             }
