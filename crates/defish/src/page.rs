@@ -51,7 +51,7 @@ impl S3Route for About {
     }
 
     /// Answers in JSON. Every key hears how many copies are short. Only an admin of all buckets gets all of `defish status`. With the
-    /// parameters `bucket` and `key`, the answer has the nodes that hold a part of that file, if the caller may read it.
+    /// parameters `bucket` and `key`, the answer has the size, the date and the holders of that file, if the caller may read it.
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let (About(node), request) = (self, s3::Request::new(request)?);
         let (bucket, file) = (request.param("bucket"), request.param("key"));
@@ -59,8 +59,11 @@ impl S3Route for About {
         let mut path = allowed.await?;
         let key = node.current_key(&path.signer).await?;
         let (health, mut holders) = (Health::query(&node.index).await?, BTreeSet::new());
+        let mut size_and_date = None;
         if !bucket.is_empty() {
-            let ids = part_ids(node.find(&mut path).await?).ok_or_else(|| s3_error!(NoSuchKey))?;
+            let found = node.find(&mut path).await?;
+            size_and_date = found.file.as_ref().map(|it| (it.size, it.date));
+            let ids = part_ids(found).ok_or_else(|| s3_error!(NoSuchKey))?;
             let parts = node.index.parts(ids).await?;
             holders.extend(parts.into_values().flat_map(|it| it.holders));
         }
@@ -69,7 +72,7 @@ impl S3Route for About {
         let answer = serde_json::json!({
             "name": key.name, "role": format!("{:?}", key.role()).to_lowercase(), "bucket": key.bucket,
             "holders": Vec::from_iter(holding.map(|it| (&it.node, it.is_away))),
-            "copies_short": health.copies_short,
+            "size_and_date": size_and_date, "copies_short": health.copies_short,
             "health": (key.role() == Role::Admin && key.bucket.is_empty()).then_some(&health),
         });
         Ok(S3Response::new(answer.to_string().into()))

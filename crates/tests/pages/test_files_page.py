@@ -107,11 +107,14 @@ def test_files(cluster, page):
         a_chosen_file_is_downloaded_and_has_holders,
         hostile_names_stay_text,
         dots_and_slashes_name_no_other_file,
+        a_new_folder_has_a_name_that_a_disk_can_have,
+        a_file_that_was_replaced_is_shown_as_it_is_now,
         a_long_folder_has_pages,
         stored_files_run_no_script,
         pictures_show_and_sound_plays,
         a_wrong_clock_is_explained,
         a_reader_of_one_bucket_cannot_write_or_look_elsewhere,
+        a_node_that_hangs_is_not_shown_as_healthy,
         a_node_that_is_gone_is_explained,
     ]:
         check(visitor, page)
@@ -228,6 +231,27 @@ def dots_and_slashes_name_no_other_file(visitor, page):
         assert curl(real) == b"the real one"
 
 
+def a_new_folder_has_a_name_that_a_disk_can_have(visitor, page):
+    visitor.open("photos/")
+    for name in ["..", "a//b", "/"]:
+        page.get_by_label("New name").fill(name)
+        visitor.press("Make folder")
+        visitor.reads("Nothing was made")
+    page.get_by_label("New name").fill("/a/b/")
+    visitor.press("Make folder")
+    expect(page.locator("#trail")).to_have_text("Bucketsphotos/a/b/")
+
+
+def a_file_that_was_replaced_is_shown_as_it_is_now(visitor, page):
+    visitor.open("photos/a/b/")
+    visitor.drop("x", "long" * 500)
+    visitor.sees("x")
+    curl("-X", "PUT", "--data", "tiny", visitor.presign("PUT", "photos/a/b/x"))
+    visitor.press("x")
+    expect(page.locator("#file-facts")).to_contain_text(re.compile(r"^4 B, written .*20\d\d.* Held by all nodes"))
+    visitor.press("Close")
+
+
 def a_long_folder_has_pages(visitor, page):
     names = [f"{number:04} +%?#" for number in range(1001)]
     script = """async (names) => {
@@ -308,6 +332,12 @@ def a_reader_of_one_bucket_cannot_write_or_look_elsewhere(visitor, page):
         assert b"a week at most" in curl(visitor.presign("GET", path, seconds=8 * 24 * 3600))
     visitor.open("photos/")
     visitor.reads("Your key does not allow this")
+
+
+def a_node_that_hangs_is_not_shown_as_healthy(visitor, page):
+    expect(page.locator("#health")).not_to_contain_text("Not known")
+    visitor.cluster.run("pause", 1)
+    expect(page.locator("#health")).to_contain_text("Not known")
 
 
 def a_node_that_is_gone_is_explained(visitor, page):

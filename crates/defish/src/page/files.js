@@ -5,6 +5,8 @@ const NAMES_PER_PAGE = 200;
 const SHARE_SECONDS = 24 * 3600;
 // How often a page that somebody can see asks whether all files have their copies.
 const HEALTH_SECONDS = 5;
+// If no answer comes for so long, the page stops showing the last one.
+const HEALTH_PATIENCE_SECONDS = 15;
 // What one request of S3 can bring.
 const UPLOAD_BYTES_MAX = 5 * 2 ** 30;
 
@@ -37,7 +39,8 @@ function place() {
 
 // Shows whose key this is, and whether all files have their copies. `health` is there only for an admin of all buckets.
 async function showHealth() {
-  const { name, role, bucket, copies_short, health } = JSON.parse(await send("GET", "_page/about"));
+  const answer = await send("GET", "_page/about", {}, { patience: HEALTH_PATIENCE_SECONDS });
+  const { name, role, bucket, copies_short, health } = JSON.parse(answer);
   document.body.dataset.role = role;
   $("who").textContent = `${name}, ${role} of ${bucket || "all buckets"}`;
   const whole = element("p", "✓ All files have all their copies.", { className: "good" });
@@ -60,11 +63,11 @@ function row(name, size = "", date = "") {
 async function show() {
   document.body.classList.toggle("has-key", hasKey());
   if (!hasKey()) return;
+  $("names").replaceChildren();
   const [{ path, bucket, prefix, token }, asked] = [place(), location.hash];
   const steps = path.match(/[^/]*\//g) ?? [];
   $("trail").replaceChildren(link("Buckets", ""), ...steps.map((step, depth) => link(step, steps.slice(0, depth + 1).join(""))));
   document.body.classList.toggle("in-bucket", bucket !== "");
-  $("names").replaceChildren();
   const [page] = await Promise.all([list(bucket, prefix, NAMES_PER_PAGE, token), showHealth().catch(showUnknownHealth)]);
   // The visitor may have gone to another folder meanwhile.
   if (location.hash !== asked) return;
@@ -78,13 +81,14 @@ async function show() {
 }
 
 // Opens the dialog of a file: who holds it, and what the visitor can do with it.
-async function showFile({ bucket, key, etag, size, date }) {
+async function showFile({ bucket, key, etag }) {
   const path = `${bucket}/${key}`;
-  const { holders } = JSON.parse(await send("GET", "_page/about", { bucket, key }));
+  // The list may be old. Size, date and holders must be those of one version of the file.
+  const { holders, size_and_date: [size, date] } = JSON.parse(await send("GET", "_page/about", { bucket, key }));
   const nodes = holders.map(([node, isAway]) => (isAway ? `${node} (does not answer)` : node)).sort().join(", ");
   const otherwise = size <= 1024 ? "all nodes: it is small, and in the log" : "no node that is still there";
   $("file-name").textContent = path;
-  $("file-facts").textContent = `${sizeText(size)}, written ${date.toLocaleString()}. Held by ${nodes || otherwise}.`;
+  $("file-facts").textContent = `${sizeText(size)}, written ${new Date(date).toLocaleString()}. Held by ${nodes || otherwise}.`;
   $("share").open = false;
   $("share").ontoggle = () => ($("address").value = $("share").open ? presign("GET", path, {}, SHARE_SECONDS) : "");
   $("download").onclick = () => element("a", "", { href: presign("GET", path), download: key.split("/").pop() }).click();
@@ -142,7 +146,10 @@ $("forget").onclick = () => {
 };
 // S3 has no empty folders. So a new one is only opened, and begins to exist with its first file.
 $("make").onsubmit = handler(async () => {
-  const [{ bucket, path }, name] = [place(), $("new-name").value];
+  const [{ bucket, path }, name] = [place(), $("new-name").value.replace(/^\/+|\/+$/g, "")];
+  // A disk cannot have such a folder, so a backup might leave its files out.
+  const isOdd = name.split("/").some((it) => ["", ".", ".."].includes(it));
+  if (isOdd) throw new Error("Nothing was made. Choose a name that is not empty, “.” or “..”, also between slashes.");
   // A slash would make this the name of a file. Encoded, it is refused like any other wrong character.
   if (!bucket) await send("PUT", encodeURIComponent(name));
   location.hash = encodePath(`${path}${name}/`);

@@ -13,7 +13,9 @@ export const ADVICE = {
   SignatureDoesNotMatch: "The secret does not belong to this key ID. Type it again.",
   AccessDenied: "Your key does not allow this, and nothing was changed. Ask for a key with another role, or for this bucket.",
   NoSuchBucket: "There is no such bucket. Choose one under “Buckets”.",
-  InvalidBucketName: "Give the bucket a name of 3 to 63 small letters, digits, hyphens and dots, and a letter or digit at both ends.",
+  InvalidBucketName:
+    "Give the bucket a name of 3 to 63 small letters, digits, hyphens and dots, and a letter or digit at both ends and beside each " +
+    "dot. It must be no IP address, and not begin with xn--.",
   NoSuchKey: "This file is not there any more. Load the page again.",
   PreconditionFailed: "Somebody else has just changed this file, so it was left alone. Load the page again, and look at it.",
 };
@@ -57,11 +59,11 @@ function explain(request) {
 
 // Sends a request, and returns the text of the answer. A `file` goes from the disk to the network piece by piece, and `onprogress`
 // hears how much is sent. `fetch` could not tell that.
-export async function send(method, path, params, { headers = {}, file, onprogress } = {}) {
+export async function send(method, path, params, { headers = {}, file, onprogress, patience = PATIENCE_SECONDS } = {}) {
   const request = new XMLHttpRequest();
   request.open(method, presign(method, path, params));
   for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
-  request.timeout = (PATIENCE_SECONDS + (file?.size ?? 0) / 10_000) * 1000;
+  request.timeout = (patience + (file?.size ?? 0) / 10_000) * 1000;
   request.upload.onprogress = onprogress;
   request.send(file);
   await new Promise((resolve) => (request.onloadend = resolve));
