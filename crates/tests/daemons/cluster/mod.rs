@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -65,6 +65,8 @@ impl Process {
 pub struct Cluster {
     directory: Option<tempfile::TempDir>,
     subnet: (u8, u8),
+    /// See [`free_subnet`].
+    _reservation: UdpSocket,
     settings: BTreeMap<String, String>,
     /// The hard limit of open files, for what is started later.
     files: Option<u32>,
@@ -89,7 +91,7 @@ pub struct Node {
 impl Cluster {
     /// Lays out so many nodes, and starts none. The first is the introducer.
     pub fn new(nodes: usize) -> Cluster {
-        let subnet = free_subnet();
+        let (subnet, reservation) = free_subnet();
         let directory = tempfile::Builder::new().prefix("leeky-").tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -99,6 +101,7 @@ impl Cluster {
         let mut cluster = Cluster {
             directory: Some(directory),
             subnet,
+            _reservation: reservation,
             settings: BTreeMap::new(),
             files: None,
             nodes: Vec::new(),
@@ -641,8 +644,9 @@ fn is_writing(pid: u32) -> bool {
 }
 
 /// A subnet of loopback addresses that nobody uses now. Tests run side by side, in one process and
-/// in several.
-fn free_subnet() -> (u8, u8) {
+/// in several. The socket keeps other tests away, also while no node runs.
+fn free_subnet() -> ((u8, u8), UdpSocket) {
+    const RESERVATION_PORT: u16 = 5999;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     for _ in 0..1000 {
         let draw = std::process::id()
@@ -654,11 +658,12 @@ fn free_subnet() -> (u8, u8) {
         );
         let first = Ipv4Addr::new(127, subnet.0, subnet.1, 1);
         // The member's port too: a cluster that was just killed may still hold one of them.
-        if [6000, 6004]
-            .iter()
-            .all(|port| TcpListener::bind((first, *port)).is_ok())
+        if let Ok(reservation) = UdpSocket::bind((first, RESERVATION_PORT))
+            && [6000, 6004]
+                .iter()
+                .all(|port| TcpListener::bind((first, *port)).is_ok())
         {
-            return subnet;
+            return (subnet, reservation);
         }
     }
     panic!("no free subnet of loopback addresses");
