@@ -3,6 +3,10 @@
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Once;
+use std::time::{Duration, Instant};
+
+/// How long a process may take to write what it has logged.
+pub const LOG_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The path of one of the workspace's programs. They are built when one is missing.
 pub fn program(name: &str) -> PathBuf {
@@ -23,4 +27,21 @@ pub fn program(name: &str) -> PathBuf {
         assert!(built.success(), "the programs could not be built");
     });
     folder.join(name)
+}
+
+/// Waits until a daemon has written what it has logged. It may answer a call before that, because its lines go through a queue.
+pub fn await_log(pid: u32) {
+    let deadline = Instant::now() + LOG_PATIENCE;
+    while is_writing(pid) && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Whether the thread that writes the log of a daemon has something to do. It sleeps when all is written.
+fn is_writing(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads.into_iter().flatten().flatten().any(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat"));
+        stat.is_ok_and(|stat| stat.contains("(output) R") || stat.contains("(output) D"))
+    })
 }

@@ -172,6 +172,7 @@ fn find_all(cluster: &Cluster, process: Process, prefix: &str, events: &[(&str, 
 
 fn logging(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new(nodes);
+    cluster.keeps_last_lines = true;
     cluster.set("LEEKY_LOG_LEVEL", EVERYTHING);
     cluster
 }

@@ -171,6 +171,7 @@ impl Daemon {
     }
 
     fn log(&self) -> String {
+        tests::await_log(self.child.id());
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 

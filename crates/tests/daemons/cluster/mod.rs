@@ -17,15 +17,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 pub use tests::program;
+use tests::{LOG_PATIENCE, await_log};
 
 use raft_core::FORMAT;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{self as pb, StatusReply};
-
-/// How long a process may take to write what it has logged.
-const LOG_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How often a condition is looked at.
 const LOOK: Duration = Duration::from_millis(10);
@@ -70,6 +68,9 @@ pub struct Cluster {
     settings: BTreeMap<String, String>,
     /// The hard limit of open files, for what is started later.
     files: Option<u32>,
+    /// Whether [`Cluster::kill_process`] first waits for the log of the process. Only for tests that need its last lines: others
+    /// must be able to kill at any moment.
+    pub keeps_last_lines: bool,
     nodes: Vec<Node>,
     runtime: tokio::runtime::Runtime,
 }
@@ -104,6 +105,7 @@ impl Cluster {
             _reservation: reservation,
             settings: BTreeMap::new(),
             files: None,
+            keeps_last_lines: false,
             nodes: Vec::new(),
             runtime,
         };
@@ -306,6 +308,9 @@ impl Cluster {
     /// `kill -9` for one process.
     pub fn kill_process(&mut self, number: usize, process: Process) {
         if let Some(mut child) = self.node_mut(number).processes.remove(&process) {
+            if self.keeps_last_lines {
+                await_log(child.id());
+            }
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -588,10 +593,8 @@ impl Cluster {
     /// What a process has logged until now.
     pub fn log(&self, number: usize, process: Process) -> String {
         let node = self.node(number);
-        let pid = node.pid(process);
-        let deadline = Instant::now() + LOG_PATIENCE;
-        while pid.is_some_and(is_writing) && Instant::now() < deadline {
-            std::thread::sleep(LOOK);
+        if let Some(pid) = node.pid(process) {
+            await_log(pid);
         }
         std::fs::read_to_string(node.log(process)).unwrap_or_default()
     }
@@ -632,15 +635,6 @@ impl Drop for Cluster {
             eprintln!("the nodes' folders and logs stay in {}", kept.display());
         }
     }
-}
-
-/// Whether the thread that writes the log of a daemon has something to do. It sleeps when all is written.
-fn is_writing(pid: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    threads.into_iter().flatten().flatten().any(|thread| {
-        let stat = std::fs::read_to_string(thread.path().join("stat"));
-        stat.is_ok_and(|stat| stat.contains("(output) R") || stat.contains("(output) D"))
-    })
 }
 
 /// A subnet of loopback addresses that nobody uses now. Tests run side by side, in one process and
