@@ -307,12 +307,11 @@ impl Disk {
         self.has_new_damage.swap(false, Relaxed)
     }
 
-    /// Tells the operator that something cannot be done with a part. The cause often holds for all parts, so most calls are silent.
-    pub fn log_failure(&self, action: &str, id: u64, error: &io::Error) {
+    /// Tells the operator that something cannot be done on this disk. The cause often lasts, so most calls are silent.
+    pub fn log_failure(&self, action: &str, path: &Path, error: &io::Error) {
         let mut logged = locked(&self.failure_logged);
         if logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
             *logged = Some(Instant::now());
-            let path = self.path(id);
             tracing::error!("check this disk: cannot {action} {path:?}: {error}");
         }
     }
@@ -322,7 +321,7 @@ impl Disk {
         let written = File::open(self.path(id)).and_then(|it| it.set_modified(date));
         match &written {
             Err(error) if error.kind() == ErrorKind::NotFound => return written,
-            Err(error) => self.log_failure("set the date of", id, error),
+            Err(error) => self.log_failure("set the date of", &self.path(id), error),
             Ok(()) => {}
         }
         if let Some(in_memory) = locked(&self.ids).get_mut(&id) {
@@ -376,8 +375,12 @@ impl Disk {
     /// See [`label_of`]. A part whose label is damaged is checked soon.
     pub fn label(&self, id: u64) -> io::Result<Label> {
         let label = label_of(&self.path(id));
-        if matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData) {
-            let _ = self.note_suspect(id);
+        match &label {
+            Err(it) if it.kind() == ErrorKind::InvalidData => _ = self.note_suspect(id),
+            Err(it) if it.kind() != ErrorKind::NotFound && !descriptors::are_short(it) => {
+                self.log_failure("read the end of", &self.path(id), it);
+            }
+            _ => {}
         }
         label
     }
@@ -392,7 +395,7 @@ impl Disk {
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 // The file is still there. If it were not listed, it would never be deleted, and no new copy could get its name.
                 locked(&self.ids).extend(listed);
-                self.log_failure("delete", id, &error);
+                self.log_failure("delete", &self.path(id), &error);
                 Err(error)
             }
             _ => Ok(()),
@@ -405,7 +408,7 @@ impl Disk {
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
         let moved = move_aside(&self.folder, format!("{id:016x}").as_ref());
-        moved.inspect_err(|error| self.log_failure("set aside", id, error))?;
+        moved.inspect_err(|error| self.log_failure("set aside", &self.path(id), error))?;
         locked(&self.ids).remove(&id);
         Ok(())
     }
@@ -479,7 +482,9 @@ impl Disk {
     /// # Errors
     /// When the system does not say.
     fn room(&self) -> io::Result<(u64, u64)> {
-        Ok(room_of(&statvfs(&self.folder)?))
+        let about = statvfs(&self.folder).map_err(io::Error::from);
+        let log = |error: &_| self.log_failure("read the free space of", &self.folder, error);
+        Ok(room_of(&about.inspect_err(log)?))
     }
 
     /// As [`Disk::room`], for the log. A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
@@ -766,6 +771,7 @@ mod tests {
         let disk = Disk::open(&folder).unwrap();
         assert!(disk.check_in_place().is_ok() && disk.is_writable(Instant::now()));
         fs::rename(&folder, data.path().join("hidden")).unwrap();
+        assert!(disk.room_to_report().is_err() && locked(&disk.failure_logged).is_some());
         let other = Disk::open(&folder).unwrap();
         assert!(
             disk.enter_cluster(b"first").is_err(),

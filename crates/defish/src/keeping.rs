@@ -1,7 +1,7 @@
 //! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts, one after the other. While any node
 //! serves clients, it pauses after each block, so that disks and network have time for them.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -9,6 +9,7 @@ use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_clients};
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
 use futures_util::{StreamExt as _, future::join_all, stream};
+use wire::listen::descriptors;
 
 use crate::disk::{Disk, NotStored, Piece};
 use crate::index::{IndexError, IndexResult};
@@ -21,6 +22,10 @@ const UNREPAIRED_BLOCKS_MAX: usize = 8;
 
 /// After this time no further job of a task begins. If a store has died meanwhile, each job may wait for it until a deadline.
 const WORK_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// How often one check tries again when no file descriptor is free, and the pause before each attempt: a minute in all.
+const OPEN_RETRIES_MAX: u32 = 300;
+const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Node {
     /// Runs the background repair of this node's *store* (its folder of *parts*, the pieces of files): it makes missing copies,
@@ -148,7 +153,7 @@ impl Node {
     }
 
     /// Changes a part on this store's disk, and returns whether that has succeeded.
-    async fn on_disk(&self, change: fn(&Disk, u64) -> std::io::Result<()>, id: u64) -> bool {
+    async fn on_disk(&self, change: fn(&Disk, u64) -> io::Result<()>, id: u64) -> bool {
         let changed = self.own.disk.run(move |disk| change(disk, id));
         changed.await.is_ok()
     }
@@ -157,7 +162,7 @@ impl Node {
     /// holder whose bytes have the right checksum; the part has one checksum for each block.
     async fn copy_part(&self, id: u64, part: &Part, is_slow: bool) -> Result<()> {
         // The label is the trailer that follows the bytes on disk: the name of the file, and the checksums.
-        let label = self.label(id, part).await?;
+        let label = self.label(id, part, true).await?;
         // The next block is read while the disk writes the last one.
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
         let reading = async move {
@@ -181,15 +186,16 @@ impl Node {
         read.and(stored.map_err(Into::into))
     }
 
-    /// The label of a part, from the first holder that gives the right one. A substitute counts only if there is nothing else.
-    async fn label(&self, id: u64, part: &Part) -> Result<Bytes> {
+    /// The label of a part, from the first holder that gives the right one. A substitute counts only if it is allowed, and there is
+    /// nothing else.
+    async fn label(&self, id: u64, part: &Part, allows_substitute: bool) -> Result<Bytes> {
         let (known, mut substitute) = (self.index.stores().await?, None);
         for store in known.iter().filter(|it| part.holders.contains(&it.id)) {
             if let Ok(label) = self.peers.label(&store.address, id).await
                 && label.is_of(part.size, &part.checksums)
             {
                 match label.bucket == RENAMED {
-                    true => substitute = Some(label.ending()),
+                    true => substitute = allows_substitute.then(|| label.ending()),
                     false => return Ok(label.ending()),
                 }
             }
@@ -205,11 +211,11 @@ impl Node {
         others.retain(|store| *store != self.own.disk.id);
         others.sort_unstable_by_key(|store| !part.is_on(*store));
         part.holders = others;
-        let mut unrepaired = 0;
+        let (mut unrepaired, mut retries) = (0, 0);
         for (number, sum) in (0..).zip(&part.checksums) {
             let (begin, length) = block_at(&part, number);
             pause_if(is_slow, length).await;
-            let block = self.own.disk.run(move |disk| disk.read(id, begin, length));
+            let block = self.read_own(&mut retries, move |it| it.read(id, begin, length));
             match block.await {
                 Ok(block) if crc32c::crc32c(&block) == *sum => continue,
                 // Somebody has removed the file. When the disk knows that, too, the part is copied anew.
@@ -233,10 +239,12 @@ impl Node {
             }
         }
         // Readers do not need the label, so the copy is good without it.
-        let label = self.own.disk.run(move |disk| disk.label(id)).await;
+        let label = self.read_own(&mut retries, move |it| it.label(id)).await;
         let is_damaged = matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData);
+        // A label that cannot be read now may be the last one with the name of the file. A substitute must not replace it.
+        let was_read = label.is_ok() || is_damaged;
         if !label.is_ok_and(|it| it.is_of(part.size, &part.checksums)) {
-            let mut good = self.label(id, &part).await;
+            let mut good = self.label(id, &part, was_read).await;
             // Without a label, no other store could copy this one, which may be the last.
             if good.is_err() && is_damaged && unrepaired == 0 {
                 good = Ok(Label::substitute(id, &part).ending());
@@ -248,6 +256,23 @@ impl Node {
             self.on_disk(Disk::note_suspect, id).await;
         }
         unrepaired == 0 && self.on_disk(Disk::note_good, id).await
+    }
+
+    /// Reads from this store's disk for a check. A lack of file descriptors says nothing about the copy, so this function tries again,
+    /// and counts that in `retries`.
+    async fn read_own<T: Send + 'static>(
+        &self,
+        retries: &mut u32,
+        read: impl Fn(&Disk) -> io::Result<T> + Copy + Send + 'static,
+    ) -> io::Result<T> {
+        loop {
+            let result = self.own.disk.run(read).await;
+            if !result.as_ref().is_err_and(descriptors::are_short) || *retries == OPEN_RETRIES_MAX {
+                return result;
+            }
+            *retries += 1;
+            tokio::time::sleep(OPEN_RETRY_PAUSE).await;
+        }
     }
 
     /// Writes `good` bytes, if another store has given them, over damaged ones. Returns whether that has succeeded.

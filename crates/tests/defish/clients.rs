@@ -10,11 +10,13 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
+use std::time::UNIX_EPOCH;
 use std::{env, fs};
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::cluster::Process;
+use super::disks::preload;
 use super::files::{defish, have_copies};
 use super::{Files, SOON};
 use s3::{Answer, Client, Key, Request};
@@ -307,6 +309,32 @@ fn the_last_copy_is_copied_although_its_label_is_damaged() {
     let mut unnamed = fs::read_dir(format!("{rescued}/_renamed")).unwrap();
     assert!(fs::read(unnamed.next().unwrap().unwrap().path()).unwrap() == file.bytes);
     file.assert_read_at(3);
+}
+
+#[test]
+fn a_check_waits_for_a_descriptor_and_keeps_a_label_that_it_cannot_read() {
+    let mut file = OneFile::new(50_000);
+    let (files, process) = (&mut file.files, Process::StateMachine);
+    for node in 1..=3 {
+        files.cluster.kill_process(node, process);
+    }
+    preload(files, 1, "failing_reads");
+    // Node 2 loses its label, and writes a substitute. Then node 1 checks its good copy.
+    fs::write(&file.copies[1], &file.good[..50_009]).unwrap();
+    for node in [2, 1] {
+        let copy = fs::File::open(&file.copies[node - 1]).unwrap();
+        copy.set_modified(UNIX_EPOCH).unwrap();
+        files.cluster.start_process(node, process);
+        files.cluster.eventually("it is checked", 2 * SOON, |it| {
+            let log = it.log(node, process);
+            log.contains("from byte 50000 on").then_some(())
+        });
+    }
+    assert!(files.cluster.log(2, process).contains("is repaired"));
+    assert!(fs::read(&file.copies[0]).unwrap() == file.good);
+    let log = files.cluster.log(1, process);
+    assert!(!log.contains("from byte 0 on"), "{log}");
+    assert!(log.contains("cannot read the end of"), "{log}");
 }
 
 #[test]

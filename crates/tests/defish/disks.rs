@@ -15,7 +15,7 @@ fn is_called_full(files: &Files, node: &str) -> bool {
 }
 
 /// Lets a node run with the functions of a file of C in the place of those of the system.
-fn preload(files: &mut Files, node: usize, name: &str) {
+pub fn preload(files: &mut Files, node: usize, name: &str) {
     let library = files.file(&format!("{name}.so"));
     let source = format!("{}/defish/{name}.c", env!("CARGO_MANIFEST_DIR"));
     let mut compile = Command::new("cc");
