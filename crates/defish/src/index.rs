@@ -110,7 +110,9 @@ impl LocalState {
         match self.state.read(|keys| Defish.query(keys, &query)) {
             Ok(Outcome::Ok(answer)) => decode(ResultKind::Ok, &answer),
             Ok(_) => Err(refused("this node does not know its own question")),
-            Err(error) => Err(IndexError::Unknown(error.to_string())),
+            Err(error) => Err(IndexError::NoAnswer(format!(
+                "this node cannot read its state: {error}. Nothing was changed: try another node"
+            ))),
         }
     }
 }
