@@ -273,6 +273,11 @@ def uploads():
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ContentType="multipart/mixed; boundary=a")["UploadId"]
     one.abort_multipart_upload(**upload)
     refused("NoSuchUpload", one.upload_part, **upload, PartNumber=1, Body=b"late")
+    for name in ("not in XML \x01", "not in XML \ufffe"):
+        refused("NoSuchKey", one.get_object, Bucket="one", Key=name)
+        one.upload_file("large", "one", name, Config=config)
+        assert other.head_object(Bucket="one", Key=name)["ContentLength"] == len(large)
+        one.delete_object(Bucket="one", Key=name)
 
 
 def addresses():

@@ -12,7 +12,7 @@ use super::checks::as_header;
 use super::headers::checksums;
 use super::request::{Request, Response, upload_id};
 use super::uploads::upload_of;
-use super::xml::{Xml, date};
+use super::xml::{Xml, date, is_forbidden};
 use crate::{node::Node, reading::Reading};
 
 /// The most names or parts on a page.
@@ -90,8 +90,7 @@ impl Node {
             xml.add(bucket_tag, &request.bucket);
             // `encoded` URL-encodes a name if the client has asked for that. Some clients decode the prefix of ListObjects, and boto3
             // does not. So it is encoded only if decoding would change it, or if XML forbids one of its characters.
-            let is_control = |it| it < ' ' && !"\t\n\r".contains(it);
-            let needs_encoding = |it| is_control(it) || "%+\u{fffe}\u{ffff}".contains(it);
+            let needs_encoding = |it| is_forbidden(it) || "%+".contains(it);
             match marker_tag == "Marker" && !prefix.contains(needs_encoding) {
                 true => xml.add("Prefix", prefix),
                 false => xml.add("Prefix", encoded(request, prefix)),

@@ -16,7 +16,7 @@ use super::checks::{
 use super::conditions::has_write_conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, upload_id};
-use super::xml::Xml;
+use super::xml::{Xml, is_forbidden};
 use crate::{hex, index::expect_kind, node::Node};
 
 impl Node {
@@ -129,7 +129,9 @@ impl Node {
             return Err(s3_error!(NoSuchUpload, "{sentence}"));
         }
         Xml::response("CompleteMultipartUploadResult", |xml| {
-            xml.add("Location", format!("/{}/{}", request.bucket, request.key));
+            if !request.key.contains(is_forbidden) {
+                xml.add("Location", format!("/{}/{}", request.bucket, request.key));
+            }
             xml.add_path(request);
             xml.add("ETag", format_args!("\"{etag}\""));
             xml.add_checksums(checksums(&file));

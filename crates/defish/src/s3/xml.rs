@@ -52,10 +52,13 @@ impl Xml {
         }
     }
 
-    /// Adds the bucket and the name that a request is about.
+    /// Adds the bucket and the name that a request is about. A name that XML cannot hold is left out: the client knows it, and
+    /// could not parse an answer that has it.
     pub fn add_path(&mut self, request: &Request) {
         self.add("Bucket", &request.bucket);
-        self.add("Key", &request.key);
+        if !request.key.contains(is_forbidden) {
+            self.add("Key", &request.key);
+        }
     }
 
     /// Adds when a file or a part was written, and its ETag.
@@ -98,6 +101,11 @@ impl fmt::Write for Xml {
         }
         Ok(())
     }
+}
+
+/// Whether XML has no way to write this character.
+pub fn is_forbidden(it: char) -> bool {
+    !matches!(it, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
 /// A date of the log as lists have it.
