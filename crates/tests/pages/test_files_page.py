@@ -23,6 +23,18 @@ DROP = """([name, text, type]) => {
     document.body.dispatchEvent(new DragEvent("drop", { dataTransfer, bubbles: true, cancelable: true }));
 }"""
 
+# The page gets the answer to its next request with this word only when `late()` is called.
+HOLD_BACK = """(word) => {
+    const { open } = XMLHttpRequest.prototype;
+    window.late = null;
+    XMLHttpRequest.prototype.open = function (method, address) {
+        open.call(this, method, address);
+        if (!address.includes(word)) return;
+        XMLHttpRequest.prototype.open = open;
+        this.onload = () => ([window.late, this.onloadend] = [this.onloadend, null]);
+    };
+}"""
+
 
 def curl(*words):
     command = ["curl", "--silent", "--noproxy", "*", "--max-time", str(DEADLINE_SECONDS), *words]
@@ -109,6 +121,7 @@ def test_files(cluster, page):
         dots_and_slashes_name_no_other_file,
         a_new_folder_has_a_name_that_a_disk_can_have,
         a_file_that_was_replaced_is_shown_as_it_is_now,
+        a_late_answer_does_not_replace_a_newer_one,
         a_long_folder_has_pages,
         stored_files_run_no_script,
         pictures_show_and_sound_plays,
@@ -249,6 +262,25 @@ def a_file_that_was_replaced_is_shown_as_it_is_now(visitor, page):
     curl("-X", "PUT", "--data", "tiny", visitor.presign("PUT", "photos/a/b/x"))
     visitor.press("x")
     expect(page.locator("#file-facts")).to_contain_text(re.compile(r"^4 B, written .*20\d\d.* Held by all nodes"))
+    visitor.press("Close")
+
+
+def a_late_answer_does_not_replace_a_newer_one(visitor, page):
+    page.evaluate(HOLD_BACK, "list-type")
+    visitor.open("photos/a/c/")
+    page.wait_for_function("() => late !== null")
+    visitor.drop("first", "text")
+    visitor.drop("second", "text")
+    visitor.sees("first", "second")
+    page.evaluate("late()")
+    visitor.sees("first", "second")
+    page.evaluate(HOLD_BACK, "first")
+    visitor.press("first")
+    page.wait_for_function("() => late !== null")
+    visitor.press("second")
+    expect(page.locator("#file-name")).to_have_text("photos/a/c/second")
+    page.evaluate("late()")
+    expect(page.locator("#file-name")).to_have_text("photos/a/c/second")
     visitor.press("Close")
 
 

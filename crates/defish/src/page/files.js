@@ -29,6 +29,9 @@ const handler = (action) => (event) => {
   action(event).catch((error) => say(error.message, "bad"));
 };
 
+// Answers may overtake each other. So requests for lists and for files are counted, and only the answer to the last one is shown.
+const asked = { lists: 0, files: 0 };
+
 // The open folder is in the address, so that the back button and a reload keep it: #BUCKET/PREFIX?TOKEN-OF-THE-PAGE
 function place() {
   const [typed, token] = location.hash.slice(1).split("?").map(decodeURIComponent);
@@ -64,13 +67,12 @@ async function show() {
   document.body.classList.toggle("has-key", hasKey());
   if (!hasKey()) return;
   $("names").replaceChildren();
-  const [{ path, bucket, prefix, token }, asked] = [place(), location.hash];
+  const [{ path, bucket, prefix, token }, turn] = [place(), ++asked.lists];
   const steps = path.match(/[^/]*\//g) ?? [];
   $("trail").replaceChildren(link("Buckets", ""), ...steps.map((step, depth) => link(step, steps.slice(0, depth + 1).join(""))));
   document.body.classList.toggle("in-bucket", bucket !== "");
   const [page] = await Promise.all([list(bucket, prefix, NAMES_PER_PAGE, token), showHealth().catch(showUnknownHealth)]);
-  // The visitor may have gone to another folder meanwhile.
-  if (location.hash !== asked) return;
+  if (turn !== asked.lists) return;
   $("names").replaceChildren(...page.folders.map((it) => row(link(it.slice(prefix.length), bucket ? `${bucket}/${it}` : `${it}/`))));
   for (const file of page.files) {
     const name = element("button", file.key.slice(prefix.length) || "(no name)", { onclick: handler(() => showFile(file)) });
@@ -82,9 +84,10 @@ async function show() {
 
 // Opens the dialog of a file: who holds it, and what the visitor can do with it.
 async function showFile({ bucket, key, etag }) {
-  const path = `${bucket}/${key}`;
+  const [path, turn] = [`${bucket}/${key}`, ++asked.files];
   // The list may be old. Size, date and holders must be those of one version of the file.
   const { holders, size_and_date: [size, date] } = JSON.parse(await send("GET", "_page/about", { bucket, key }));
+  if (turn !== asked.files) return;
   const nodes = holders.map(([node, isAway]) => (isAway ? `${node} (does not answer)` : node)).sort().join(", ");
   const otherwise = size <= 1024 ? "all nodes: it is small, and in the log" : "no node that is still there";
   $("file-name").textContent = path;
