@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::overwriters::{Overwriters, Plan};
+use crate::cluster_more::stop::Stop;
 
 const NODES: usize = 3;
 const MIB: u64 = 1 << 20;
@@ -107,15 +108,6 @@ struct Peaks {
     raft: AtomicU64,
     /// Everything.
     all: AtomicU64,
-}
-
-/// Ends the samples also when the test fails.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
 }
 
 /// What a folder takes on the disk, in bytes.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::Cluster;
 use crate::cluster_more::evidence::{Evidence, differences, log_of};
 use crate::cluster_more::namespace::{self, Cut};
+use crate::cluster_more::stop::Stop;
 use rustix::process::Signal;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -114,6 +115,7 @@ fn two_of_five_are_cut_off_by_the_network_and_run_on() {
     let cut = Cut::between(&addresses(&minority), &addresses(&majority), 6004);
     let over = AtomicBool::new(false);
     let told = std::thread::scope(|scope| {
+        let hammering = Stop(&over);
         let hammered: Vec<_> = minority
             .iter()
             .map(|number| {
@@ -132,7 +134,7 @@ fn two_of_five_are_cut_off_by_the_network_and_run_on() {
                 (missed == minority.len()).then_some(())
             },
         );
-        over.store(true, Ordering::Relaxed);
+        drop(hammering);
         hammered
             .into_iter()
             .map(|hammered| hammered.join().unwrap())

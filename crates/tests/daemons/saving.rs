@@ -12,6 +12,7 @@ use wire::raft::{self as pb, ErrorKind, ResultKind};
 use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process};
+use crate::cluster_more::stop::Stop;
 use crate::snapshots::{Machine, SOON, small, value, write};
 
 /// What `raft-client` exits with.
@@ -133,13 +134,14 @@ fn a_cluster_that_is_lost_comes_back_from_what_was_saved() {
     let file = cluster.folder().join("saved");
     let (stop, acknowledged) = (AtomicBool::new(false), AtomicUsize::new(0));
     let (values, found) = std::thread::scope(|scope| {
+        let writing = Stop(&stop);
         let writer = scope.spawn(|| write_on(&cluster, &stop, &acknowledged));
         cluster.eventually("a hundred values", SOON, |_| {
             (acknowledged.load(Ordering::Acquire) >= 100).then_some(())
         });
         let values = acknowledged.load(Ordering::Acquire);
         let found = save(&cluster, &file);
-        stop.store(true, Ordering::Release);
+        drop(writing);
         writer.join().unwrap();
         (values, found)
     });

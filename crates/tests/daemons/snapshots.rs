@@ -70,46 +70,25 @@ fn a_follower_that_is_far_behind_catches_up_by_snapshot_while_writes_go_on() {
     let log = cluster.node(leader).data.join("raft");
     let bytes = bytes_in(&log);
     assert!(bytes < 1 << 20, "{bytes} bytes in {}", log.display());
-    let stop = AtomicBool::new(false);
-    let written = AtomicU64::new(0);
-    std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let mut client = cluster.client(leader);
-            let mut number = 1100;
-            while !stop.load(Ordering::Acquire) {
-                let entry = format!("PUT key{} {}", number % 20, value(number)).into();
-                let request = pb::PutEntryRequest {
-                    entry,
-                    ..pb::PutEntryRequest::default()
-                };
-                cluster.block_on(client.put_entry(request)).unwrap();
-                number += 1;
-                written.store(number as u64, Ordering::Release);
-            }
-        });
-        let mut children: Vec<_> = [Process::Member, Process::Raft, Process::StateMachine]
-            .map(|process| cluster.command(behind, process).spawn().unwrap())
-            .into_iter()
-            .collect();
-        let level = cluster.status(leader).unwrap().commit_index + 200;
-        cluster.wait_for_applied(&[behind], level, SOON);
-        stop.store(true, Ordering::Release);
-        writer.join().unwrap();
-        let index = cluster.status(leader).unwrap().commit_index;
-        cluster.wait_for_applied(&[behind], index, SOON);
-        for number in written.load(Ordering::Acquire) - 20..written.load(Ordering::Acquire) {
-            let query = format!("GET key{}", number % 20);
-            let reply = cluster.query(behind, &query, true).unwrap();
-            assert_eq!(reply.data, value(number as usize), "{query}");
-        }
-        let log = cluster.log(behind, Process::Raft);
-        assert!(log.contains("received from"), "no snapshot was pulled");
-        assert!(log.contains("was given the snapshot"), "none was restored");
-        for child in &mut children {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    cluster.start(behind);
+    let mut written = 1300;
+    write(&cluster, leader, 1100..written);
+    let level = cluster.status(leader).unwrap().commit_index;
+    cluster.eventually("it catches up among writes", SOON, |cluster| {
+        write(cluster, leader, written..written + 20);
+        written += 20;
+        (cluster.status(behind)?.applied_index >= level).then_some(())
     });
+    let index = cluster.status(leader).unwrap().commit_index;
+    cluster.wait_for_applied(&[behind], index, SOON);
+    for number in written - 20..written {
+        let query = format!("GET key{}", number % 20);
+        let reply = cluster.query(behind, &query, true).unwrap();
+        assert_eq!(reply.data, value(number), "{query}");
+    }
+    let log = cluster.log(behind, Process::Raft);
+    assert!(log.contains("received from"), "no snapshot was pulled");
+    assert!(log.contains("was given the snapshot"), "none was restored");
     for number in cluster.numbers() {
         let bytes = bytes_in(&cluster.node(number).data.join("raft"));
         assert!(bytes < 1 << 20, "node {number}: {bytes} bytes");

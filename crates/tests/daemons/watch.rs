@@ -13,6 +13,7 @@ use wire::raft::{self as pb, ErrorKind, ResultKind, WatchReply};
 use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process, program};
+use crate::cluster_more::stop::Stop;
 use crate::web::Http;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -78,15 +79,6 @@ fn alone() -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.set("LEEKY_FOUND_ALONE", "true");
     cluster
-}
-
-/// Lets the writer end, even when an assertion fails.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
 }
 
 /// Puts, and returns the line that a watch has for it.

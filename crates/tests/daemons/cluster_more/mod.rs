@@ -15,5 +15,6 @@ pub mod nemesis;
 pub mod overwriters;
 pub mod processor;
 pub mod registers;
+pub mod stop;
 pub mod volatile;
 pub mod writers;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use wire::raft::ResultKind;
 
 use crate::cluster::{Cluster, PROCESSES, Process};
+use crate::cluster_more::stop::Stop;
 
 /// Everything that takes a moment on an idle machine is done within this on a busy one.
 pub const SOON: Duration = Duration::from_secs(30);
@@ -25,14 +26,6 @@ pub struct Writes {
 
 /// Runs `work` while a writer puts key after key through one node after the other.
 pub fn while_writing(cluster: &Cluster, prefix: &'static str, work: impl FnOnce()) -> Writes {
-    /// However `work` ends, the writer must.
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
-
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {

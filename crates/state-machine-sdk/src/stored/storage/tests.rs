@@ -147,7 +147,7 @@ fn what_is_read_sent_and_written_back_is_as_of_one_commit_while_others_follow() 
         index
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for index in 1..=COMMITS {
                 let mut work = |open: &mut dyn Transaction| {
                     for key in 0..KEYS {
@@ -160,15 +160,16 @@ fn what_is_read_sent_and_written_back_is_as_of_one_commit_while_others_follow() 
                 committed.store(index, Ordering::Release);
             }
         });
-        scope.spawn(|| {
-            while committed.load(Ordering::Acquire) < COMMITS {
+        let (store, committed) = (&store, &committed);
+        let reader = scope.spawn(move || {
+            while !writer.is_finished() {
                 let before = committed.load(Ordering::Acquire);
-                assert!(check(whole(&store)) >= before);
+                assert!(check(whole(store)) >= before);
             }
         });
         let mut syncs = 0;
-        while committed.load(Ordering::Acquire) < COMMITS {
-            sync(&store).unwrap();
+        while !reader.is_finished() && committed.load(Ordering::Acquire) < COMMITS {
+            sync(store).unwrap();
             syncs += 1;
         }
         assert!(syncs > 2, "{syncs} syncs show little");

@@ -245,7 +245,7 @@ fn a_reader_sees_whole_commits_while_others_follow() {
     let store = open_with_parts_of(&SimDisk::new(1), 20_000).unwrap();
     let reader = store.reader();
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for index in 1..=COMMITS {
                 let mut work = |open: &mut dyn Transaction| {
                     run(open, index, "INCR a");
@@ -257,12 +257,13 @@ fn a_reader_sees_whole_commits_while_others_follow() {
         });
         let (mut last, mut different) = (0, 0);
         while last < COMMITS {
+            let has_ended = writer.is_finished();
             let [a, b] = reader.read(|state| [b"a", b"b"].map(|key| state.get(key).unwrap()));
             assert_eq!(a, b);
             let number = a.map_or(0, |number| {
                 std::str::from_utf8(&number).unwrap().parse().unwrap()
             });
-            assert!(number >= last);
+            assert!(number >= last && (number == COMMITS || !has_ended));
             different += u64::from(number > last);
             last = number;
         }
