@@ -274,8 +274,8 @@ impl DurableStateMachine for Ledger {
         work(&state)?;
         drop(self.export_gate.lock().unwrap());
         writeln!(out, "{}", state.counter.0)?;
-        let padding = vec![b'.'; self.padding.load(Ordering::Relaxed)];
-        out.write_all(&padding)?;
+        let padding = self.padding.load(Ordering::Relaxed) as u64;
+        std::io::copy(&mut std::io::repeat(b'.').take(padding), out)?;
         self.exported.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -300,7 +300,7 @@ impl DurableStateMachine for Ledger {
             if length == 0 {
                 break;
             }
-            if dots[..length].iter().any(|byte| *byte != b'.') {
+            if ![b'.'; 4096].starts_with(&dots[..length]) {
                 return Err(TransferError::Content("no padding".to_owned()));
             }
         }

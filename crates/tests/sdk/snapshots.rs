@@ -77,10 +77,7 @@ async fn whole(client: &mut Client, epoch: u64, format: &str) -> Vec<SnapshotChu
 }
 
 fn content(chunks: &[SnapshotChunk]) -> Vec<u8> {
-    chunks
-        .iter()
-        .flat_map(|chunk| chunk.data.to_vec())
-        .collect()
+    Vec::from_iter(chunks.iter().map(|chunk| &chunk.data[..])).concat()
 }
 
 /// A chunk as a daemon sends it: only the first chunk describes the snapshot.

@@ -111,12 +111,19 @@ async fn the_counter_of_the_guide_counts() {
             .iter()
             .all(|(kind, text)| *kind == REJECTED && text.contains("--json"))
     );
-    let long = vec![b'x'; (1 << 20) + 1];
-    let found = running.execute(10, &[&long, &long[1..]]).await;
-    assert_eq!((found[0].0, &found[1]), (REJECTED, &ok("3")));
     let answer = query(&mut running.client, 1, b"total").await;
-    assert_eq!(&answer.data[..], b"3");
+    assert_eq!(&answer.data[..], b"2");
     assert_eq!(running.process.terminate().code(), Some(0));
+}
+
+#[tokio::test]
+async fn a_plain_line_has_at_most_a_mebibyte() {
+    // The shell would read byte by byte, which takes too long on a busy machine.
+    let mut running = Running::start("", "stdbuf -oL sed 's/^execute/ok/'").await;
+    let long = "x".repeat((1 << 20) + 1);
+    let commands = [long.as_bytes(), &long.as_bytes()[1..]];
+    let found = running.execute(1, &commands).await;
+    assert!(found[0].0 == REJECTED && found[1] == ok(&long[1..]));
 }
 
 #[tokio::test]
