@@ -274,8 +274,8 @@ impl DurableStateMachine for Ledger {
         work(&state)?;
         drop(self.export_gate.lock().unwrap());
         writeln!(out, "{}", state.counter.0)?;
-        let padding = self.padding.load(Ordering::Relaxed) as u64;
-        std::io::copy(&mut std::io::repeat(b'.').take(padding), out)?;
+        let padding = vec![b'.'; self.padding.load(Ordering::Relaxed)];
+        out.write_all(&padding)?;
         self.exported.store(true, Ordering::Relaxed);
         Ok(())
     }
