@@ -399,7 +399,7 @@ impl Body for AnswerBody {
                     return Poll::Ready(Some(Ok(trailers)));
                 }
             };
-            self.call.connection.hold(self.rest.len());
+            self.call.connection.hold_answer(self.rest.len());
         }
         Poll::Ready(Some(Ok(self.piece())))
     }

@@ -1,6 +1,7 @@
 //! The open connections of a port: how many there may be, the memory that each uses, and which one is closed when there is too
 //! little room.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -171,8 +172,9 @@ fn origin(ip: IpAddr) -> IpAddr {
 }
 
 /// Chooses the connection that a port closes when it has too little room. `share` is how much of that room a connection uses: one
-/// slot, or its bytes. The IP address whose connections use most together loses the one that was idle for longest. So one greedy
-/// client does not push out the others. `None`: no connection may be closed.
+/// slot, or its bytes. The IP address whose connections use most together loses one, so one greedy client does not push out the
+/// others. It loses the one with the largest product of share and idle time: to close one that holds little would free little.
+/// `None`: no connection may be closed.
 fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
     share: impl Fn(&Connection) -> usize,
@@ -188,9 +190,16 @@ fn choose_to_close(
     }
     let most = sums.values().max()?;
     let of_greediest = candidates.filter(|it| sums.get(&it.origin) == Some(most));
+    let now = connections.values().next()?.port.now();
+    let waste = |it: &Connection| {
+        // One more, so that the shares also decide among connections that were used just now.
+        let idle_ms = now.saturating_sub(it.last_used.load(Relaxed)) + 1;
+        idle_ms.saturating_mul(share(it) as u64)
+    };
     // In a tie, the older connection has the lower `serial`.
-    let idlest = of_greediest.min_by_key(|it| (it.last_used.load(Relaxed), it.serial));
-    idlest.cloned()
+    of_greediest
+        .max_by_key(|it| (waste(it), Reverse(it.serial)))
+        .cloned()
 }
 
 impl Port {
@@ -420,7 +429,7 @@ impl Port {
             ),
             Reason::MemoryLimit => format!(
                 "clients have begun to send, or do not read, more than {} MiB on {key}, and {from} has most of it: \
-                 its connection that was idle for longest was closed. Let clients read the answers that they ask \
+                 one of its connections was closed. Let clients read the answers that they ask \
                  for, and have fewer large calls under way at the same time",
                 limits.held_bytes >> 20
             ),
@@ -567,6 +576,15 @@ impl Connection {
         if held >= self.charged_bytes.load(Relaxed) + STEP_BYTES {
             self.port.charge(self);
         }
+    }
+
+    /// An answer of so many bytes is ready. Until now the caller has waited for the node, which does not count as idle time, unless
+    /// the connection holds more than that already.
+    pub(super) fn hold_answer(&self, bytes: usize) {
+        if bytes > self.used_bytes.load(Relaxed) {
+            self.note_use();
+        }
+        self.hold(bytes);
     }
 
     /// This connection uses so many bytes less.

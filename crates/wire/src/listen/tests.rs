@@ -346,6 +346,41 @@ async fn who_holds_too_much_is_closed_and_the_idlest_first() {
     assert!(begun.elapsed() < SOON);
 }
 
+/// Two connections of one address, on a port that has room for `held_bytes`.
+async fn neighbours(held_bytes: usize) -> (Slot, Slot) {
+    let limits = Limits {
+        held_bytes,
+        ..few(2)
+    };
+    let port = Port::new("RPCPort", Protocol::Grpc, limits);
+    let (from, to) = (NOWHERE, NOWHERE);
+    let enter = async || port.enter(Ends { from, to }).await.unwrap();
+    (enter().await, enter().await)
+}
+
+#[tokio::test]
+async fn a_caller_that_has_waited_for_its_answer_is_not_closed_for_that() {
+    let (waiting, stalled) = neighbours(1_000_000).await;
+    let call = Call::begin(waiting.connection.clone());
+    // The port measures time in milliseconds.
+    sleep(Duration::from_millis(200)).await;
+    stalled.connection.note_use();
+    stalled.connection.hold(600_000);
+    let reader = Reader::of(&http::HeaderMap::new());
+    sleep(Duration::from_millis(5)).await;
+    let mut answer = AnswerBody::new(vec![0; 500_000].into(), call, reader);
+    std::future::poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await;
+    assert!(stalled.connection.is_lost() && !waiting.connection.is_lost());
+}
+
+#[tokio::test]
+async fn a_connection_that_holds_little_is_not_closed_for_one_that_holds_much() {
+    let (small, large) = neighbours(1 << 30).await;
+    small.connection.hold(20_000);
+    large.connection.hold((1 << 30) + 1);
+    assert!(large.connection.is_lost() && !small.connection.is_lost());
+}
+
 #[tokio::test]
 async fn a_long_upload_is_not_closed_before_an_idle_connection() {
     let port = Port::new("HTTPPort", Protocol::Web, few(2));
