@@ -81,7 +81,8 @@ async fn a_command_has_its_input_output_token_and_exit_code() {
 const DESERTERS: [&str; 3] = [
     "setsid sleep 600",
     "timeout 600 sleep 600",
-    "setsid sh -c 'trap \"\" TERM; run() { sleep 0.01; run & }; run'",
+    // A chain of processes, each of which only starts the next. If nobody ends it, it lasts longer than `PATIENCE`.
+    r#"step='trap "" TERM; sleep 0.001; [ $0 = 0 ] || sh -c "$step" $(($0 - 1)) &' setsid sh -c 'eval "$step"' 25000"#,
 ];
 
 #[tokio::test]

@@ -16,6 +16,11 @@ mod guard;
 /// ignores the signals that ask a program to end.
 const GUARD: &str = "trap '' HUP INT TERM; read -r line; kill -s KILL 0";
 
+/// For `waitid`: asks whether a child has ended, but does not wait for that, and does not reap it.
+const PEEK: WaitIdOptions = WaitIdOptions::EXITED
+    .union(WaitIdOptions::NOWAIT)
+    .union(WaitIdOptions::NOHANG);
+
 /// A process group for a program and all that it starts. The group is killed when this value is dropped, and when this
 /// process ends, even by `kill -9`.
 ///
@@ -117,8 +122,7 @@ impl ProcessGroup {
         if let Some(program) = &mut self.program {
             return program.try_wait();
         }
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
-        let Some(end) = waitid(WaitId::Pid(Pid::from_child(&self.guard)), options)? else {
+        let Some(end) = waitid(WaitId::Pid(Pid::from_child(&self.guard)), PEEK)? else {
             return Ok(None);
         };
         // There is somebody left only if the guard was killed.

@@ -26,7 +26,7 @@ use std::{env, fs, process, thread};
 
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, kill_process_group,
+    Pid, Signal, WaitId, WaitOptions, getpid, kill_process, kill_process_group,
     set_child_subreaper, wait, waitid,
 };
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
@@ -34,7 +34,7 @@ use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use super::command;
+use super::{PEEK, command};
 
 /// The first argument of a guard.
 const GUARD_FLAG: &str = "--guard-of-a-program";
@@ -130,12 +130,10 @@ pub(super) fn start(
 /// Waits until a `guard` process that was just spawned reports through the pipe `lifeline` whether it could start its child program:
 /// 0, or an `errno`. If it could, gives both arguments back.
 fn wait_for_report(mut guard: Child, mut lifeline: PipeReader) -> io::Result<(Child, PipeReader)> {
-    // Poll, because a blocking read would hang if the guard died: this process still has the writing end open. NOWAIT does not reap
-    // the guard.
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+    // Poll, because a blocking read would hang if the guard died: this process still has the writing end open.
     loop {
         // The guard may end right after its report. So first look whether it has ended, and then whether the pipe has bytes.
-        let end = waitid(WaitId::Pid(Pid::from_child(&guard)), options)?;
+        let end = waitid(WaitId::Pid(Pid::from_child(&guard)), PEEK)?;
         if ioctl_fionread(&lifeline)? > 0 {
             break;
         }
@@ -240,11 +238,10 @@ async fn wait_for_child(
 
 /// Kills all that is left. Says how the child has ended, if it is among them.
 fn kill_all_children(child: Pid) -> Option<ExitStatus> {
-    let own = process::id().to_string();
     let (mut status, mut pause) = (None, PAUSE);
     while let Some(ended) = ended_children() {
         status = status.or(status_of(child, &ended));
-        kill_children(&own);
+        kill_children();
         pause = match ended.is_empty() {
             true => PAUSE_MAX.min(pause * 2),
             false => PAUSE,
@@ -271,20 +268,15 @@ fn status_of(child: Pid, ended: &[(Pid, ExitStatus)]) -> Option<ExitStatus> {
     found.map(|(_, status)| *status)
 }
 
-/// Sends SIGKILL to every process in `/proc` whose parent is this process; `own_pid` is our process id. Each is killed as soon as it
-/// is found, and not after a list was made: a child that only starts another one and ends lives for just a moment.
-fn kill_children(own_pid: &str) {
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let pid = name.to_str().and_then(|name| name.parse().ok());
-        let Some(pid) = pid.and_then(Pid::from_raw) else {
-            continue;
-        };
-        let line = fs::read(entry.path().join("stat")).unwrap_or_default();
-        let line = String::from_utf8_lossy(&line);
-        // The line is "PID (NAME) STATE PARENT ...". The name may contain anything, also brackets.
-        let after_name = line.rsplit(')').next().unwrap_or_default();
-        if after_name.split_whitespace().nth(1) == Some(own_pid) {
+/// Sends SIGKILL to every child of this process.
+///
+/// A child that only starts another one and ends lives for just a moment. So this must get through the list in `/proc` fast, and
+/// reads no file there: `waitid` fails for a process that is not our child.
+fn kill_children() {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    for pid in numbers.filter_map(Pid::from_raw) {
+        if waitid(WaitId::Pid(pid), PEEK).is_ok() {
             let _ = kill_process(pid, Signal::KILL);
         }
     }
