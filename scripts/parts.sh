@@ -3,7 +3,7 @@
 # does not end the others. When the script ends, all parts that still run are ended.
 
 # So much of the output of a failed part is printed again at the end: a service for CI may keep only the end.
-readonly REPEATED_LINES=40 REPEATED_COLUMNS=300
+readonly REPEATED_LINES=40 LINES_PER_FAILURE=4 REPEATED_COLUMNS=300
 # How long the rest of a part's output is awaited. It never ends if the part has left a process behind.
 readonly OUTPUT_DEADLINE_S=10
 
@@ -58,11 +58,12 @@ join() {
   cat "$logs/$1.log"
 }
 
-# show_failure NAME: the output of a part from its first failure on, or else its end.
+# show_failure NAME: the first lines of each failure of a part, or else the end of its output.
 show_failure() {
   printf '\n==== why "%s" has failed\n' "$1"
   local log=$logs/$1.log
-  { grep -aE -m 1 -A $REPEATED_LINES 'panicked at|^BROKEN|^error|^E  ' "$log" || tail -n $REPEATED_LINES "$log"; } | cut -c "-$REPEATED_COLUMNS"
+  { grep -aE -A $LINES_PER_FAILURE 'panicked at|^BROKEN|^error|^E  ' "$log" || tail -n $REPEATED_LINES "$log"; } |
+    sed -n "1,${REPEATED_LINES}p" | cut -c "-$REPEATED_COLUMNS"
 }
 
 # Prints why parts have failed, and the time of each part. Ends the script: with 1 if a part has failed.
