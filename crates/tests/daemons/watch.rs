@@ -52,12 +52,18 @@ impl Watcher {
         self.lines.lock().unwrap().clone()
     }
 
+    /// Each line has its own deadline, because the time for all depends on the speed of the disk.
     fn wait_for(&self, count: usize) {
-        let deadline = Instant::now() + SOON;
-        while self.lines.lock().unwrap().len() < count {
-            let found = self.lines();
-            assert!(Instant::now() < deadline, "{count} lines: {found:?}");
-            std::thread::sleep(Duration::from_millis(10));
+        for next in 1..=count {
+            let deadline = Instant::now() + SOON;
+            while self.lines.lock().unwrap().len() < next {
+                assert!(
+                    Instant::now() < deadline,
+                    "{count} lines: {:?}",
+                    self.lines()
+                );
+                std::thread::sleep(Duration::from_millis(10));
+            }
         }
     }
 
@@ -124,7 +130,7 @@ fn refused(opened: Result<Streaming<WatchReply>, Status>) -> (ErrorKind, u64, St
 
 #[test]
 fn every_change_is_told_once_and_in_order_while_the_nodes_that_tell_it_are_killed() {
-    let mut cluster = Cluster::started(3, 3);
+    let mut cluster = Cluster::with_steady_leader();
     let leader = cluster.wait_for_voters(3, SOON);
     let mut nodes: Vec<usize> = cluster.numbers().filter(|node| *node != leader).collect();
     nodes.push(leader);

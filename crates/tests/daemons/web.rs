@@ -142,7 +142,7 @@ fn alone() -> Cluster {
 /// On the leader and on a follower, which forwards.
 #[test]
 fn any_node_answers_what_ordinary_clients_send() {
-    let cluster = Cluster::started(3, 3);
+    let cluster = Cluster::with_steady_leader();
     let leader = leader_of(&cluster);
     let follower = cluster.numbers().find(|node| *node != leader).unwrap();
     for node in [leader, follower] {

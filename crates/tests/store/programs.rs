@@ -226,11 +226,12 @@ async fn answers_that_are_cut_or_too_long_are_no_failures() {
             case $text in
             cut) printf 'ok caf\303\n' ;;
             refused) printf 'rejected caf\303\n' ;;
-            *) printf 'ok '; head -c "$text" /dev/zero | tr '\0' x; echo ;;
+            *MB) printf 'ok '; dd if=/dev/zero bs=1000000 count="${text%MB}" 2>/dev/null; echo ;;
+            *) echo "ok $text" ;;
             esac
         done"#;
     let mut running = Running::start("", script).await;
-    let commands: [&[u8]; 5] = [b"cut", b"refused", b"17000000", b"110000000", b"3"];
+    let commands: [&[u8]; 5] = [b"cut", b"refused", b"17MB", b"110MB", b"xxx"];
     let reply = apply(&mut running.client, 1, 1, &commands).await;
     let [cut, refused, long, longer, after] = &reply.outcomes[..] else {
         panic!("{} outcomes", reply.outcomes.len());

@@ -117,11 +117,23 @@ impl Cluster {
 
     /// A cluster that runs: every node is up, sees `voters` voters, and has applied its whole log.
     pub fn started(nodes: usize, voters: usize) -> Cluster {
-        let mut cluster = Cluster::new(nodes);
-        cluster.start_all();
-        cluster.wait_for_voters(voters, Duration::from_secs(30));
-        cluster.wait_until_idle(Duration::from_secs(30));
-        cluster
+        Cluster::new(nodes).running(voters)
+    }
+
+    /// Three running voters that hold no election when a busy machine stops their leader for a second or two. It is for tests that
+    /// do not repeat a failed call.
+    pub fn with_steady_leader() -> Cluster {
+        let mut cluster = Cluster::new(3);
+        cluster.set("LEEKY_ELECT_TIMEOUT_MIN", "4000");
+        cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "5000");
+        cluster.running(3)
+    }
+
+    fn running(mut self, voters: usize) -> Cluster {
+        self.start_all();
+        self.wait_for_voters(voters, Duration::from_secs(30));
+        self.wait_until_idle(Duration::from_secs(30));
+        self
     }
 
     /// Lays out one more node; returns its number.
