@@ -24,6 +24,9 @@ const CALL_BYTES: usize = 2 << 10;
 /// The sum of all connections is updated in steps of this size, so that small calls need not take the lock.
 const STEP_BYTES: usize = 16 << 10;
 
+/// A connection that was idle for less than this is in use: its caller may just be waiting for the network or a processor.
+const IN_USE_MS: u64 = 1000;
+
 /// For how many addresses the last log lines are remembered.
 const LOGGED_MAX: usize = 1024;
 
@@ -173,7 +176,7 @@ fn origin(ip: IpAddr) -> IpAddr {
 
 /// Chooses the connection that a port closes when it has too little room. `share` is how much of that room a connection uses: one
 /// slot, or its bytes. The IP address whose connections use most together loses one, so one greedy client does not push out the
-/// others. It loses the one with the largest product of share and idle time: to close one that holds little would free little.
+/// others. It loses the one with the largest product of share and idle time, but one that is in use ([`IN_USE_MS`]) only if all are.
 /// `None`: no connection may be closed.
 fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
@@ -194,7 +197,10 @@ fn choose_to_close(
     let waste = |it: &Connection| {
         // One more, so that the shares also decide among connections that were used just now.
         let idle_ms = now.saturating_sub(it.last_used.load(Relaxed)) + 1;
-        idle_ms.saturating_mul(share(it) as u64)
+        (
+            idle_ms > IN_USE_MS,
+            idle_ms.saturating_mul(share(it) as u64),
+        )
     };
     // In a tie, the older connection has the lower `serial`.
     of_greediest
@@ -655,10 +661,10 @@ impl Call {
 }
 
 impl Held {
-    /// From now on there are so many bytes.
+    /// A reply of so many bytes takes the place of the request.
     pub fn resize(&mut self, bytes: usize) {
-        self.connection.hold(bytes);
         self.connection.release(self.bytes);
+        self.connection.hold_answer(bytes);
         self.bytes = bytes;
     }
 }

@@ -360,17 +360,33 @@ async fn neighbours(held_bytes: usize) -> (Slot, Slot) {
 
 #[tokio::test]
 async fn a_caller_that_has_waited_for_its_answer_is_not_closed_for_that() {
-    let (waiting, stalled) = neighbours(1_000_000).await;
-    let call = Call::begin(waiting.connection.clone());
-    // The port measures time in milliseconds.
-    sleep(Duration::from_millis(200)).await;
-    stalled.connection.note_use();
-    stalled.connection.hold(600_000);
-    let reader = Reader::of(&http::HeaderMap::new());
-    sleep(Duration::from_millis(5)).await;
-    let mut answer = AnswerBody::new(vec![0; 500_000].into(), call, reader);
-    std::future::poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await;
-    assert!(stalled.connection.is_lost() && !waiting.connection.is_lost());
+    for is_on_a_stream in [false, true] {
+        let (waiting, stalled) = neighbours(1_000_000).await;
+        let call = Call::begin(waiting.connection.clone());
+        // The port measures time in milliseconds.
+        sleep(Duration::from_millis(200)).await;
+        stalled.connection.note_use();
+        stalled.connection.hold(600_000);
+        let reader = Reader::of(&http::HeaderMap::new());
+        sleep(Duration::from_millis(5)).await;
+        if is_on_a_stream {
+            call.hold(10).resize(500_000);
+        } else {
+            let mut answer = AnswerBody::new(vec![0; 500_000].into(), call, reader);
+            std::future::poll_fn(|cx| Pin::new(&mut answer).poll_frame(cx)).await;
+        }
+        assert!(stalled.connection.is_lost() && !waiting.connection.is_lost());
+    }
+}
+
+#[tokio::test]
+async fn a_large_transfer_outlives_a_small_one_that_stands_still() {
+    let (small, large) = neighbours(1 << 30).await;
+    small.connection.hold(20_000);
+    sleep(Duration::from_secs(1)).await;
+    large.connection.note_use();
+    large.connection.hold(1 << 30);
+    assert!(small.connection.is_lost() && !large.connection.is_lost());
 }
 
 #[tokio::test]
