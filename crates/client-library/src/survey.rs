@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -15,14 +15,14 @@ use wire::raft::{NodeReference, NodeStatus, StatusReply};
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable, until};
 use crate::client::Client;
-use crate::connection::connect;
+use crate::connection::{CONNECT_DEADLINE, connect};
 use crate::credentials::Credentials;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
 use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
 use crate::names::{address_of, display_name, is_called};
-use crate::retry::no_node_answered;
+use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::verdict::{
     ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads, nodes_in,
 };
@@ -165,7 +165,7 @@ impl Client {
     pub async fn plain_callers(&mut self) -> Result<BTreeSet<String>, ClientError> {
         let deadline = self.deadline();
         loop {
-            let found = self.survey(ROUNDS_MAX, deadline).await?;
+            let found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
             let silent = found.silent_but_alive();
             let callers = found.all().flat_map(|answer| &answer.plain_callers);
             let callers: BTreeSet<String> = callers.cloned().collect();
@@ -199,7 +199,7 @@ impl Client {
         let deadline = self.deadline();
         let give_up_at = deadline.min(Instant::now() + EXPIRY_PATIENCE);
         loop {
-            let found = self.survey(ROUNDS_MAX, deadline).await?;
+            let found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
             // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value
             // store, the cluster has another state machine, so there is nothing to wait for.
             if found.all().any(|it| it.machine_version >= 2) || !found.all().any(has_old_store) {
@@ -262,7 +262,7 @@ impl Client {
         // Checks that the endpoints belong to one cluster. `false`: the cluster id itself is not needed.
         self.first_contact(deadline, false).await?;
         // Gets the status of the endpoints, and of all nodes that they know.
-        let found = self.survey(ROUNDS_MAX, deadline).await?;
+        let found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
         let nodes = found.known_nodes();
         let matching: Vec<&NodeReference> =
             nodes.values().filter(|it| is_called(word, it)).collect();
@@ -297,7 +297,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Usage`] when there are several endpoints, since it is not clear which one is meant.
     pub async fn node_behind_endpoint(&mut self) -> Result<NodeReference, ClientError> {
-        let found = self.survey(1, self.deadline()).await?;
+        let found = self.survey_with_retries(1, self.deadline()).await?;
         let ([(_, answer)], true) = (found.answers.as_slice(), found.unanswered.is_empty()) else {
             let sentence = "There are several endpoints: say which node is meant, by its name";
             return Err(ClientError::Usage(sentence.to_owned()));
@@ -412,17 +412,48 @@ impl Client {
         Some(lagging)
     }
 
+    /// A survey that prepares a request. While no node answers, it tries again for as long as the request itself would.
+    async fn survey_with_retries(
+        &mut self,
+        rounds: usize,
+        deadline: Instant,
+    ) -> Result<Answers, ClientError> {
+        let (begun, mut pause) = (Instant::now(), PAUSE_MIN);
+        loop {
+            let failed = match self.try_survey(rounds, deadline).await {
+                Ok(found) => return Ok(found),
+                Err(failed) => failed,
+            };
+            let next_attempt = Instant::now() + back_off(&mut pause);
+            // An attempt without time to connect would only replace a good error by a poor one.
+            if next_attempt + CONNECT_DEADLINE >= deadline
+                || failed.is_hopeless(begun, next_attempt)
+            {
+                return Err(failed.error(&self.options.endpoints, None));
+            }
+            sleep_until(next_attempt).await;
+        }
+    }
+
+    /// A survey with a single attempt, for commands that report the state of this moment.
+    async fn survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, ClientError> {
+        let found = self.try_survey(rounds, deadline).await;
+        found.map_err(|failed| failed.error(&self.options.endpoints, None))
+    }
+
     /// Asks the endpoints for their status, then the nodes that they name, and so on for `rounds` rounds: with 1, only the endpoints.
     /// The answers are sorted by address. It is an error if no node answers.
-    async fn survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, ClientError> {
+    async fn try_survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, Round> {
         let resolved = resolve(&self.options.endpoints, until(deadline)).await;
         let ask = |address| status_of(self.options.credentials.clone(), address, deadline);
         // `named` picks the addresses for the next round: nodes that an answer mentions, and that have not answered yet.
         let (addresses, named) = (resolved.addresses, named_without_answer);
         let (mut answers, unanswered) = ask_around(addresses, rounds, deadline, ask, named).await;
         if answers.is_empty() {
-            let endpoints = &self.options.endpoints;
-            return Err(no_node_answered(unanswered, resolved.unresolved, endpoints));
+            return Err(Round {
+                failures: Vec::from_iter(unanswered),
+                unresolved: resolved.unresolved,
+            });
         }
         answers.sort_by_key(|(address, _)| *address);
         Ok(Answers {

@@ -430,6 +430,18 @@ async fn a_voter_that_stores_nothing_new_does_not_count() {
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }
 
+/// These commands first ask for the status.
+#[tokio::test]
+async fn a_node_that_misses_the_first_question_is_asked_again() {
+    for command in ["SETEX key 10s value", "TTL key", "leave", "leave anna"] {
+        let (leader, _follower, _) = three_nodes().await;
+        *leader.node.status_delays.lock().unwrap() = [Duration::from_secs(60)].into();
+        let words = format!("--timeout 30s {command}");
+        let ran = leader.run(&Vec::from_iter(words.split(' '))).await;
+        assert_eq!(ran.code, 0, "{command}: {}", ran.stderr);
+    }
+}
+
 /// Only the node that a program calls knows that this program has no credential yet.
 #[tokio::test]
 async fn plain_text_does_not_end_before_each_living_node_has_named_its_callers() {
