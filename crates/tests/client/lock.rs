@@ -125,7 +125,9 @@ async fn a_command_ends_with_the_process_that_watches_over_it() {
 
 #[tokio::test]
 async fn a_lost_lock_ends_also_what_has_left_the_group() {
-    let script = "trap 'echo told; exit' TERM; echo begun; while :; do sleep 0.05; done";
+    // `timeout` sends the signal on, so it may come twice.
+    let script =
+        "trap 'trap : TERM; echo told; exit' TERM; echo begun; while :; do sleep 0.05; done";
     for (way, said) in [
         (format!("exec sh -c \"{script}\""), "begun\ntold\n"),
         (
