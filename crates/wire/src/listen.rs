@@ -17,7 +17,7 @@
 //! - **Memory.** A message that announces 16 MiB and sends 5 bytes uses 5 bytes. The port counts the bytes of
 //!   incomplete requests and of unread answers, for all connections together ([`Limits::held_bytes`]). Above the
 //!   limit, the port finds the address that holds most bytes, and closes one of its connections: the one with the largest
-//!   product of bytes and idle time. Those that were used within the last second come last.
+//!   product of bytes and idle time. Those that were used within the past second are closed last.
 //!
 //! Closed connections and refused calls are counted ([`exposition`]), and written to the log, at most once in
 //! [`LOG_REPEAT_INTERVAL`] for each address and reason. While there is too little room, [`Port::shortage`] has a

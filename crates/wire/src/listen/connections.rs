@@ -176,8 +176,8 @@ fn origin(ip: IpAddr) -> IpAddr {
 
 /// Chooses the connection that a port closes when it has too little room. `share` is how much of that room a connection uses: one
 /// slot, or its bytes. The IP address whose connections use most together loses one, so one greedy client does not push out the
-/// others. It loses the one with the largest product of share and idle time, but one that is in use ([`IN_USE_MS`]) only if all are.
-/// `None`: no connection may be closed.
+/// others. It loses the one with the largest product of share and idle time. Connections that are in use ([`IN_USE_MS`]) are closed
+/// last. `None`: no connection may be closed.
 fn choose_to_close(
     connections: &BTreeMap<u64, Arc<Connection>>,
     share: impl Fn(&Connection) -> usize,
