@@ -109,10 +109,9 @@ impl Daemon {
         web: TcpListener,
     ) {
         let limits = Limits {
-            // The two ports share the file descriptors that are available for connections.
-            connections: MAX_CONNECTIONS.min(descriptors::for_connections() / 2),
             streams: MAX_CALLS_PER_CONNECTION,
-            ..Limits::default()
+            // The two ports share the file descriptors that are available for connections.
+            ..Limits::with_connections(MAX_CONNECTIONS, descriptors::for_connections() / 2)
         };
         let rpc_port = Port::new("MemberRPCPort", Protocol::Grpc, limits);
         let http_port = Port::new("MemberHTTPPort", Protocol::Web, limits);

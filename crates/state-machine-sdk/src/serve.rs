@@ -264,14 +264,13 @@ async fn start_server(
     let calls = StateMachineServer::new(service.clone()).max_decoding_message_size(message_bytes);
     let routes = other_routes.add_service(calls).prepare().into_axum_router();
     let allowed = listen::Limits {
-        connections: MAX_CONNECTIONS.min(descriptors::for_connections()),
         // The limit on buffered requests must leave room for two messages of the largest size.
         held_bytes: HELD_BYTES.max(message_bytes.saturating_mul(2)),
         message_bytes,
         streams: MAX_STREAMS,
         // HTTP/2 flow control.
         windows: WINDOW_BYTES,
-        ..listen::Limits::default()
+        ..listen::Limits::with_connections(MAX_CONNECTIONS, descriptors::for_connections())
     };
     let port = Port::new("StateMachinePort", Protocol::Grpc, allowed);
     Ok(match listen {

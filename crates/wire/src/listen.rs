@@ -9,6 +9,7 @@
 //!   client gets in, even if all share one address. A slow transfer is spared: see [`IDLE_BETWEEN_REQUESTS`].
 //! - **Kept connections.** Connections that the node needs, such as those of its peers, are never closed to make room
 //!   ([`Connection::keep`]).
+//! - **Transfers.** A service that sends or receives whole files lets them wait for their turn ([`Transfers`]).
 //! - **Secure ports.** If the port has an identity ([`Port::secured`]), callers speak TLS or plain text, and the port
 //!   finds out who they are ([`Connection::speaker`]). The service behind it decides what they may do. A port can get its
 //!   identity while it is open ([`Port::secure`]).
@@ -28,6 +29,7 @@ mod connections;
 pub mod descriptors;
 mod opening;
 mod settings;
+mod transfers;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -61,6 +63,7 @@ use connections::{Reason, Slot};
 pub use opening::Socket;
 use opening::{Opened, certificate_time_left, open, socket, without_certificate};
 pub use settings::*;
+pub use transfers::Transfers;
 
 /// How every connection over HTTP/2 begins, and no request over HTTP/1.
 const HTTP_2: &[u8] = b"PRI";

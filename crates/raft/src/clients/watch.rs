@@ -163,7 +163,7 @@ async fn end_if_unread(watch: Weak<Mutex<Watch>>, call: Arc<Call>) {
     loop {
         sleep(WATCH_CHECK_INTERVAL).await;
         let Some(watch) = watch.upgrade() else { return };
-        if call.untaken() >= WATCH_WAIT {
+        if call.stalled_for() >= WATCH_WAIT {
             let mut watch = locked(&watch);
             watch.end(TOO_SLOW.to_owned());
             watch.permit = None;

@@ -22,20 +22,15 @@ impl Ports {
     /// `identity` (a certificate), `rpc` uses TLS.
     pub fn new(identity: Option<Arc<Identity>>) -> Ports {
         let files = descriptors::for_connections();
-        let web = MAX_WEB_CONNECTIONS.min(files / 8);
+        let web = Limits::with_connections(MAX_WEB_CONNECTIONS, files / 8);
         let rpc = Limits {
-            connections: MAX_CONNECTIONS.min(files - web),
             // The most memory for requests and replies that are still being transferred.
             held_bytes: HELD_BYTES,
             message_bytes: MAX_MESSAGE_BYTES,
             // HTTP/2 limits: concurrent calls on a connection, and flow control windows.
             streams: MAX_STREAMS,
             windows: WINDOW_BYTES,
-            ..Limits::default()
-        };
-        let web = Limits {
-            connections: web,
-            ..Limits::default()
+            ..Limits::with_connections(MAX_CONNECTIONS, files - web.connections)
         };
         Ports {
             // The names are the configuration keys of the ports. `Both`: gRPC and plain HTTP.

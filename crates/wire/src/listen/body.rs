@@ -272,10 +272,16 @@ where
                 return Poll::Ready(None);
             }
             let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) else {
+                if self.is_unbuffered {
+                    self.call.begin_waiting_for_caller();
+                }
                 // No bytes now. Stay pending, unless the read timeout has passed.
                 let late = ready!(self.poll_deadline(cx));
                 return Poll::Ready(Some(Err(late.into())));
             };
+            if self.is_unbuffered {
+                self.call.end_waiting_for_caller();
+            }
             let data = match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => data,
@@ -361,7 +367,7 @@ impl AnswerBody {
             more => PIECE_BYTES.min(more - LAST_BYTES),
         };
         self.last_piece_bytes = length;
-        self.call.piece_was_given();
+        self.call.begin_waiting_for_caller();
         Frame::data(self.rest.split_to(length))
     }
 }
@@ -378,11 +384,12 @@ impl Body for AnswerBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         // The connection asks for more, so the previous piece was sent.
+        self.call.end_waiting_for_caller();
         let sent_bytes = std::mem::take(&mut self.last_piece_bytes);
         if sent_bytes > 0 {
             self.call.connection.release(sent_bytes);
             // Notes that the caller is still reading, so that it does not count as idle or slow.
-            self.call.piece_was_taken();
+            self.call.connection.note_use();
         }
         if self.rest.is_empty() {
             let Some(frame) = ready!(Pin::new(&mut self.inner).poll_frame(cx)?) else {

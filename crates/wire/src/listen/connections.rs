@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::descriptors;
 use super::settings::{GIVING_WAY, IDLE_BETWEEN_REQUESTS, LOG_REPEAT_INTERVAL, Limits, Protocol};
@@ -49,11 +49,15 @@ pub(super) enum Reason {
     TooMuchAnnounced,
     /// The handshake of TLS has failed.
     Untrusted,
+    /// A transfer has waited in vain until others end.
+    NoFreeTurn,
+    /// The caller of a transfer neither sent nor read, while another one waited for its turn.
+    Stalled,
 }
 
 impl Reason {
     /// Every reason with its label in the metrics, in the order of the enum.
-    const ALL: [(Reason, &str); 8] = [
+    const ALL: [(Reason, &str); 10] = [
         (Reason::Silent, "silent"),
         (Reason::NoFreeSlot, "places"),
         (Reason::MemoryLimit, "bytes"),
@@ -62,6 +66,8 @@ impl Reason {
         (Reason::BodyTimeout, "body"),
         (Reason::TooMuchAnnounced, "announced"),
         (Reason::Untrusted, "untrusted"),
+        (Reason::NoFreeTurn, "transfers"),
+        (Reason::Stalled, "stalled"),
     ];
 
     /// Whether there is too little room for clients, so that a person should do something.
@@ -151,8 +157,10 @@ pub(super) struct Slot {
 #[derive(Debug)]
 pub struct Call {
     pub(super) connection: Arc<Connection>,
-    /// Since when the caller has not taken the last piece of an answer; 0: the caller has taken everything.
-    given: AtomicU64,
+    /// Since when the call waits for its caller to read the answer, or to send a body that is no gRPC; 0: it does not wait for that.
+    stalled_since: AtomicU64,
+    /// See [`Transfers`](super::Transfers).
+    pub(super) turn: OnceLock<SemaphorePermit<'static>>,
 }
 
 /// Memory that a call uses for requests or replies that it has not passed on yet.
@@ -162,7 +170,7 @@ pub struct Held {
     bytes: usize,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -420,6 +428,10 @@ impl Port {
             all.filter(|it| it.origin == connection.origin).count()
         };
         let files_max = descriptors::in_force();
+        let for_more_slots = match limits.lacks_files {
+            true => format!("raise the limit of open files (ulimit -n), which is {files_max}"),
+            false => "spread the callers over more nodes".to_owned(),
+        };
         match reason {
             // A new connection did not complete its handshake in time.
             Reason::Silent => format!(
@@ -429,7 +441,7 @@ impl Port {
             Reason::NoFreeSlot => format!(
                 "all {} places for connections to {key} are taken, {} of them by {from}: whoever comes now takes \
                  the place of a connection that was idle for longest. Close connections that are not used, or \
-                 raise the limit of open files (ulimit -n), which is {files_max}",
+                 {for_more_slots}",
                 limits.connections,
                 connections_of_caller()
             ),
@@ -444,8 +456,8 @@ impl Port {
                  files (ulimit -n), which is {files_max}, or that of the whole system (fs.file-max)"
             ),
             Reason::AllProtected => format!(
-                "a connection of {from} to {key} was refused: all {} places belong to this node's own peers. Raise \
-                 the limit of open files (ulimit -n), which is {files_max}",
+                "a connection of {from} to {key} was refused: all {} places belong to this node's own peers. To \
+                 make room, {for_more_slots}",
                 limits.connections
             ),
             Reason::BodyTimeout => format!(
@@ -461,6 +473,13 @@ impl Port {
             Reason::Untrusted => format!(
                 "a connection of {from} to {key} was refused: its certificate is of another authority or has ended, or \
                  it did not accept that of this node"
+            ),
+            Reason::NoFreeTurn => format!(
+                "a transfer of {from} at {key} was refused: it has waited too long until others end. Let clients transfer \
+                 fewer files at the same time, or spread them over more nodes"
+            ),
+            Reason::Stalled => format!(
+                "a transfer of {from} at {key} was ended: its caller neither sent nor read, and another transfer was waiting"
             ),
         }
     }
@@ -522,6 +541,9 @@ impl Connection {
     /// The node needs this connection: from now on it is not closed to make room for another. At most half of
     /// the slots are kept in this way.
     pub fn keep(&self) {
+        if self.is_protected.load(Relaxed) {
+            return;
+        }
         let open = locked(&self.port.open);
         let all = open.connections.values();
         let kept = all.filter(|other| other.is_protected.load(Relaxed)).count();
@@ -621,7 +643,8 @@ impl Call {
         connection.hold(CALL_BYTES);
         Arc::new(Call {
             connection,
-            given: AtomicU64::new(0),
+            stalled_since: AtomicU64::new(0),
+            turn: OnceLock::new(),
         })
     }
 
@@ -630,24 +653,26 @@ impl Call {
         &self.connection
     }
 
-    /// For how long the caller has not read its answer.
-    pub fn untaken(&self) -> Duration {
-        match self.given.load(Relaxed) {
+    /// For how long the caller has not read its answer, or has not gone on with a body that is no gRPC. The time in which it waits
+    /// for this node does not count.
+    pub fn stalled_for(&self) -> Duration {
+        match self.stalled_since.load(Relaxed) {
             0 => Duration::ZERO,
             since => Duration::from_millis(self.connection.port.now().saturating_sub(since)),
         }
     }
 
-    /// The caller is sent a piece of the answer. From now on counts how long the caller does not take it.
-    pub(super) fn piece_was_given(&self) {
-        self.given.store(self.connection.port.now(), Relaxed);
+    /// The call cannot go on until its caller reads or sends. If it waits already, its time goes on.
+    pub(super) fn begin_waiting_for_caller(&self) {
+        let now = self.connection.port.now();
+        let _ = self
+            .stalled_since
+            .compare_exchange(0, now, Relaxed, Relaxed);
     }
 
-    /// The caller has room for more, so it has read the last part of its answer.
-    pub(super) fn piece_was_taken(&self) {
-        if self.given.swap(0, Relaxed) != 0 {
-            self.connection.note_use();
-        }
+    /// The caller has read or sent something.
+    pub(super) fn end_waiting_for_caller(&self) {
+        self.stalled_since.store(0, Relaxed);
     }
 
     /// Counts so many bytes as memory of this call, until the returned value is dropped.

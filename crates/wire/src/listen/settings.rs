@@ -71,6 +71,8 @@ pub enum Protocol {
 pub struct Limits {
     /// Connections at the same time.
     pub connections: usize,
+    /// The limit of open files is what keeps `connections` low: see [`Limits::with_connections`].
+    pub lacks_files: bool,
     /// Bytes in memory, of all connections together: of requests that are not complete, and of answers that are
     /// not read.
     pub held_bytes: usize,
@@ -88,10 +90,22 @@ pub struct Limits {
     pub reading_pause: Duration,
 }
 
+impl Limits {
+    /// The default limits, with the `wanted` number of connections, or fewer if the port may use only so many `files`.
+    pub fn with_connections(wanted: usize, files: usize) -> Limits {
+        Limits {
+            connections: wanted.min(files),
+            lacks_files: files < wanted,
+            ..Limits::default()
+        }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
             connections: 256,
+            lacks_files: false,
             held_bytes: 16 << 20,
             message_bytes: 4 << 20,
             streams: 256,

@@ -7,6 +7,7 @@ use axum::routing::{get, post};
 use http_body::Frame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
+use tokio::sync::mpsc;
 
 use super::*;
 
@@ -414,4 +415,86 @@ async fn a_long_upload_is_not_closed_before_an_idle_connection() {
         _ = idle.connection.given_up() => {}
         () = sleep(SOON) => panic!("none was closed"),
     }
+}
+
+#[tokio::test]
+async fn more_open_files_are_advised_only_if_they_would_help() {
+    for (wanted, files, helps) in [(1, 9, false), (9, 1, true)] {
+        let (port, address) = web(Limits::with_connections(wanted, files)).await;
+        let mut first = dial(2, address).await;
+        ask(&mut first).await.unwrap();
+        ask(&mut dial(2, address).await).await.unwrap();
+        let advice = port.shortage().unwrap();
+        assert_eq!(advice.contains("ulimit"), helps, "{advice}");
+    }
+}
+
+/// A port with one turn for transfers, which a stalled caller loses soon. `/large` and `/slow` are transfers. `/slow` reads its body,
+/// and then never ends, like a node whose disk hangs. The receiver hears when a transfer has got its turn.
+async fn one_turn(wait_max: Duration) -> (Arc<Port>, SocketAddr, mpsc::UnboundedReceiver<()>) {
+    let turns: &Transfers = Box::leak(Box::new(Transfers::new(1, wait_max, STALL_MAX)));
+    let (begun, has_begun) = mpsc::unbounded_channel();
+    let transfer = async move |request: axum::extract::Request| {
+        if !turns
+            .wait_for_turn(request.extensions().get().unwrap())
+            .await
+        {
+            return "refused".to_owned();
+        }
+        let _ = begun.send(());
+        if request.uri() == "/slow" {
+            let _ = axum::body::to_bytes(request.into_body(), LARGE).await;
+            std::future::pending::<()>().await;
+        }
+        "x".repeat(LARGE)
+    };
+    let port = Port::new("S3", Protocol::Web, Limits::default());
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let (address, router) = (
+        listener.local_addr().unwrap(),
+        Router::new().fallback(transfer),
+    );
+    tokio::spawn(port.clone().serve(listener, router, std::future::pending()));
+    (port, address, has_begun)
+}
+
+const STALL_MAX: Duration = Duration::from_millis(200);
+
+async fn begin_request(to: SocketAddr, request: &str) -> TcpStream {
+    let mut stream = dial(2, to).await;
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream
+}
+
+#[tokio::test]
+async fn a_transfer_whose_caller_stalls_gives_its_turn_to_one_that_waits() {
+    for stalling in [
+        "GET /large HTTP/1.0\r\n\r\n",
+        "PUT /slow HTTP/1.0\r\nContent-Length: 2\r\n\r\nx",
+    ] {
+        let (port, address, mut has_begun) = one_turn(SOON / 4).await;
+        let _first = begin_request(address, stalling).await;
+        has_begun.recv().await;
+        let mut next = begin_request(address, "GET /large HTTP/1.0\r\n\r\n").await;
+        let length = next.read_to_end(&mut Vec::new()).await.unwrap();
+        assert!(length > LARGE, "{stalling}");
+        assert!(exposition("x", &[&port]).contains("\"stalled\"} 1\n"));
+    }
+}
+
+#[tokio::test]
+async fn a_transfer_that_waits_for_this_node_keeps_its_turn_and_the_next_is_refused() {
+    let (port, address, mut has_begun) = one_turn(Duration::from_secs(2)).await;
+    let mut first = begin_request(address, "PUT /slow HTTP/1.0\r\nContent-Length: 1\r\n\r\n").await;
+    has_begun.recv().await;
+    first.write_all(b"x").await.unwrap();
+    let mut next = begin_request(address, "GET /large HTTP/1.0\r\n\r\n").await;
+    let mut answer = String::new();
+    next.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.ends_with("refused"));
+    assert!(
+        port.shortage()
+            .unwrap()
+            .contains("fewer files at the same time")
+    );
 }
