@@ -13,7 +13,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use defish_core::limits::BLOCK_BYTES;
+use defish_core::limits::{BLOCK_BYTES, TRANSFERS};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -40,8 +40,8 @@ const MACHINE_SILENCE: Duration = Duration::from_secs(10);
 /// On a connection without traffic, the kernel asks so often whether the other machine is still there (TCP keep-alive).
 const KEEP_ALIVE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Open connections to one store that nobody uses now.
-const IDLE_CONNECTIONS: usize = 32;
+/// A connection that was not used for so long is closed. The other store would close it later, perhaps just when a request is sent.
+const IDLE_TIME: Duration = Duration::from_secs(30);
 
 /// The longest body of an answer whose status is not 200.
 const ERROR_MESSAGE_BYTES_MAX: usize = 4 << 10;
@@ -114,7 +114,9 @@ impl Peers {
             .wrap_connector(connector);
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_max_idle_per_host(IDLE_CONNECTIONS)
+            .pool_idle_timeout(IDLE_TIME)
+            // A store answers many uploads at once. With fewer, most connections would be closed then, and opened again.
+            .pool_max_idle_per_host(TRANSFERS)
             .build(connector);
         Ok(Peers {
             client: Arc::new(client),

@@ -6,30 +6,29 @@ use std::time::Duration;
 use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, extract::Request, handler::HandlerWithoutStateExt as _};
-use wire::listen::{self, Call, Port, Protocol, exposition};
+use wire::listen::{self, Call, Port, Protocol, descriptors, exposition};
 use wire::tls::Speaker;
 
 use crate::node::{Clients, Node};
 use crate::s3::{PIECE_BYTES, Service};
 use crate::{health::Health, locked, page, peers, secure::Security};
 
-/// Connections to the port. Each download has up to three blocks of 1 MiB in memory, and each upload up to 3 MiB of pieces for
-/// each store, so this limits both.
-const CONNECTIONS: usize = 256;
+/// Connections to the port, of clients and of other stores. Each has a buffer of up to [`PIECE_BYTES`].
+const CONNECTIONS: usize = 2048;
 
-/// A client may stop in the middle of a file for so long.
-const BODY_PAUSE: Duration = Duration::from_secs(60);
+/// A client may be silent for so long: in the middle of a file, or on a new connection. Libraries open connections that they use later.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Builds the HTTP server of the file store, without starting it: the [`Port`], which limits connections and does TLS, and a router
 /// that gives each request to [`route`].
 pub fn open_port(node: &Node, security: &Security) -> (Arc<Port>, Router) {
     let limits = listen::Limits {
-        connections: CONNECTIONS,
         // No limit on buffered bytes: the bodies of uploads are streamed.
         held_bytes: usize::MAX,
-        // How long a client may pause in the middle of a body.
-        body: BODY_PAUSE,
-        ..Default::default()
+        greeting: SILENCE_MAX,
+        body: SILENCE_MAX,
+        // The other half is for the connections to other stores, and for parts.
+        ..listen::Limits::with_connections(CONNECTIONS, descriptors::for_connections() / 2)
     };
     let port = Port::secured("S3", Protocol::Web, limits, security.identity().cloned());
     port.set_buffer_bytes(PIECE_BYTES);

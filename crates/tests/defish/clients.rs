@@ -1,10 +1,6 @@
 //! Clients that nobody here wrote, as anybody installs them: aws, boto3 and s3cmd from PyPI, rclone and restic from Debian. And what
 //! any client sees of a node that is behind, and of a damaged disk.
 
-#[allow(dead_code)]
-#[path = "s3.rs"]
-mod s3;
-
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -19,7 +15,7 @@ use super::cluster::Process;
 use super::disks::preload;
 use super::files::{defish, have_copies};
 use super::{Files, SOON};
-use s3::{Answer, Client, Key, Request};
+use crate::s3::{Answer, Client, Key, Request};
 
 fn succeeds(command: &mut Command) {
     let output = command.output().unwrap();
@@ -120,7 +116,7 @@ fn answer_to(files: &Files, sent: Sent) -> Answer {
     files.cluster.block_on(sent).unwrap()
 }
 
-fn new_key(files: &Files, node: usize) -> Key {
+pub fn new_key(files: &Files, node: usize) -> Key {
     new_key_with(files, node, "--role=admin")
 }
 

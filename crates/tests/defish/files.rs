@@ -3,6 +3,8 @@
 #![allow(dead_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::Once;
@@ -143,6 +145,16 @@ impl Files {
             "defish {words:?} at node {node}: {output:?}"
         );
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// What a node tells Prometheus.
+    pub fn metrics(&self, node: usize) -> String {
+        let mut stream = TcpStream::connect((self.cluster.node(node).ip, 6006)).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
     }
 
     /// A file for the test.

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod busy;
 mod checksums;
 mod clients;
 #[path = "../daemons/cluster/mod.rs"]
@@ -21,6 +22,8 @@ mod files;
 mod large;
 mod no_majority;
 mod repair;
+#[allow(dead_code)]
+mod s3;
 mod secure;
 
 use std::fs::{File, Permissions};

@@ -1,7 +1,6 @@
 //! What the operator hears when the log has lost its majority.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 use std::sync::mpsc;
 
@@ -10,21 +9,12 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use crate::cluster::Process;
 use crate::files::{Files, SOON, have_copies};
 
-fn metrics(files: &Files, node: usize) -> String {
-    let mut stream = TcpStream::connect((files.cluster.node(node).ip, 6006)).unwrap();
-    stream.set_read_timeout(Some(SOON)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
-}
-
 #[test]
 fn metrics_warn_until_the_majority_is_back() {
     let mut files = Files::started(3);
     let await_look = |files: &Files, count: u32| {
         let line = format!("\ndefish_look {count}\n");
-        let is_there = |_: &_| metrics(files, 1).contains(&line).then_some(());
+        let is_there = |_: &_| files.metrics(1).contains(&line).then_some(());
         files.cluster.eventually(&line, SOON, is_there);
     };
     await_look(&files, 0);

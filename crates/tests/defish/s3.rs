@@ -147,7 +147,7 @@ impl Client {
     }
 
     /// The head of a request, signed with AWS Signature Version 4.
-    fn head(&mut self, request: &Request<'_>) -> Vec<u8> {
+    pub fn head(&mut self, request: &Request<'_>) -> Vec<u8> {
         const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
         let (host, date) = (self.at, date());
         let day = &date[..8];

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use defish_core::limits::{FULL_FOR_UPLOADS, has_room};
+use defish_core::limits::{COPIES, FULL_FOR_UPLOADS, TRANSFERS, has_room};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::{runtime::Handle, time::timeout};
@@ -21,8 +21,8 @@ use crate::locked;
 const ARRIVED_MAX: usize = 100_000;
 
 /// So many parts can be on their way to this disk. Each keeps about [`WRITE_BYTES`] in memory until the disk takes them, even if its
-/// sender has given up. The port has fewer connections, so only a disk that falls behind reaches this limit.
-pub const ARRIVING_MAX: usize = 300;
+/// sender has given up. This is the share of one store when all gateways are busy with uploads.
+pub const ARRIVING_MAX: usize = COPIES * TRANSFERS;
 
 /// How long an upload waits for one write to this disk. The store reads nothing from the connection meanwhile, and does not notice
 /// if the sender has gone. Without this deadline, a disk that hangs would use up all connections of the port.
@@ -47,7 +47,9 @@ pub enum NotStored {
     #[error("the disk would be over {FULL_FOR_UPLOADS} % full: delete files, or add a node")]
     Full,
     /// The disk hangs, or is much slower than those of other nodes.
-    #[error("{ARRIVING_MAX} parts are waiting for the disk: check it")]
+    #[error(
+        "{ARRIVING_MAX} parts are waiting for the disk: it hangs, or is too slow for so many uploads"
+    )]
     Busy,
     /// Gateways hear of a failure a moment late. One more attempt could end the process again.
     #[error("the disk has failed lately, and takes no parts for some minutes: check it")]

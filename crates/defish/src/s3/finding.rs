@@ -59,6 +59,7 @@ impl Node {
         let mut response = S3Response::with_headers(Body::empty(), headers);
         if request.http.method == Method::GET {
             response.status = is_partial.then_some(StatusCode::PARTIAL_CONTENT);
+            request.wait_for_turn(size).await?;
             response.output = download(reading).await?;
         }
         Ok(response)

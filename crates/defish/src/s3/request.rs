@@ -2,16 +2,28 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use defish_core::limits::{INLINE_BYTES, TRANSFERS};
 use percent_encoding::percent_decode_str;
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
+use wire::listen::{Call, Transfers};
 
 use super::access::{check_presigned, check_unambiguous};
 
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;
+
+/// How long a transfer waits for its turn. The libraries of AWS wait a minute for an answer.
+const TURN_WAIT: Duration = Duration::from_secs(30);
+
+/// A transfer whose client has neither sent nor read for so long gives its turn to one that waits.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
+static TURNS: Transfers = Transfers::new(TRANSFERS, TURN_WAIT, STALL_MAX);
 
 /// The answer to a request, or the error that the client gets.
 pub type Response<T = Body> = S3Result<S3Response<T>>;
@@ -73,6 +85,19 @@ impl Request {
     /// The value of a header.
     pub fn parse_header<T: FromStr<Err: Display>>(&self, name: &str) -> S3Result<Option<T>> {
         parse(name, &self.header(name).unwrap_or_default())
+    }
+
+    /// Waits until this request may transfer the bytes of a file of this size. A file that is in the log never waits, so that locks
+    /// work on a busy node.
+    pub async fn wait_for_turn(&self, size: u64) -> S3Result<()> {
+        let call = self.http.extensions.get::<Arc<Call>>();
+        match call.filter(|_| size > INLINE_BYTES as u64) {
+            Some(call) if !TURNS.wait_for_turn(call).await => Err(s3_error!(
+                SlowDown,
+                "this node is busy with {TRANSFERS} other transfers. Nothing was changed: try again, or try another node"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// The whole body, for all requests but those that bring a file. It can be read more than once.

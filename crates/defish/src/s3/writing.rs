@@ -145,6 +145,7 @@ impl Node {
         let size = decoded_length.or(request.parse_header("content-length")?);
         let missing = || s3_error!(MissingContentLength, "say how many bytes come");
         put.file.size = size.ok_or_else(missing)?;
+        request.wait_for_turn(put.file.size).await?;
         let checks = Checks::new(request.http.headers, request.http.trailing_headers);
         let (named, checksum) = self.store(put, request.http.input, checks).await?;
         let mut response = with_header("etag", format!("\"{}\"", named.etag));
@@ -205,6 +206,7 @@ impl Node {
         }
         let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
         let checks = Checks::computing(&algorithm.unwrap_or_default());
+        request.wait_for_turn(source.file.size).await?;
         let stored = self.store(put, download(source).await?, checks).await;
         let (named, checksum) = stored.map_err(|mut error| {
             // The source has broken off, and not the request. So the client is to try again.

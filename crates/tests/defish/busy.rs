@@ -1,0 +1,89 @@
+//! A node with more clients than it can serve at once.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+use defish_core::limits::TRANSFERS;
+use wire::listen::descriptors;
+
+use crate::clients::new_key;
+use crate::files::{Files, SOON};
+use crate::s3::{Client, Request};
+
+/// Too large for the log.
+const FILE: [u8; 2000] = [7; 2000];
+
+/// A single node with the file `photos/cat.jpg`, and a function that makes clients of it.
+fn started() -> (Files, impl Fn() -> Client) {
+    descriptors::raise();
+    let files = Files::started(1);
+    let here = files.file("here");
+    std::fs::write(&here, FILE).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    let (at, key) = ((files.cluster.node(1).ip, 6006).into(), new_key(&files, 1));
+    (files, move || Client::new(at, key.clone(), 2 * SOON))
+}
+
+fn put<'a>(path: &'a str, body: &'a [u8]) -> Request<'a> {
+    let method = "PUT";
+    Request {
+        method,
+        path,
+        body,
+        ..Request::default()
+    }
+}
+
+/// Sends the head of an upload, which asks to be told when the node wants its body.
+fn begin_upload(files: &Files, mut client: Client, path: &str) -> TcpStream {
+    let mut stream = TcpStream::connect((files.cluster.node(1).ip, 6006)).unwrap();
+    stream.set_read_timeout(Some(2 * SOON)).unwrap();
+    let mut request = put(path, &FILE);
+    request.headers = "expect: 100-continue\r\n";
+    stream.write_all(&client.head(&request)).unwrap();
+    stream
+}
+
+fn expect(stream: &mut TcpStream, text: &str) {
+    let mut heard = vec![0; text.len()];
+    stream.read_exact(&mut heard).unwrap();
+    assert_eq!(String::from_utf8_lossy(&heard), text);
+}
+
+const CONTINUE: &str = "HTTP/1.1 100 Continue\r\n\r\n";
+
+#[test]
+fn more_uploads_than_a_node_serves_at_once_all_succeed() {
+    let (files, client) = started();
+    let begin = |number| begin_upload(&files, client(), &format!("/photos/{number}"));
+    let mut uploads = Vec::from_iter((0..TRANSFERS * 3 / 2).map(begin));
+    for upload in &mut uploads {
+        upload.write_all(&FILE).unwrap();
+    }
+    for upload in &mut uploads {
+        expect(upload, CONTINUE);
+        expect(upload, "HTTP/1.1 200");
+    }
+}
+
+#[test]
+fn transfers_wait_for_their_turn_and_take_that_of_a_client_that_has_vanished() {
+    let (files, client) = started();
+    let stall = || {
+        let mut upload = begin_upload(&files, client(), "/photos/never");
+        expect(&mut upload, CONTINUE);
+        upload
+    };
+    let (mut get, mut copy) = (put("/photos/cat.jpg", b""), put("/photos/copy", b""));
+    get.method = "GET";
+    copy.headers = "x-amz-copy-source: photos/cat.jpg\r\n";
+    let mut vanished = Vec::new();
+    for (request, closed) in [(put("/photos/lock", b"small"), 0), (get, 1), (copy, 2)] {
+        // All turns are taken before each request.
+        vanished.resize_with(TRANSFERS + closed.max(1) - 1, stall);
+        let answer = files.cluster.block_on(client().ask(request)).unwrap();
+        assert_eq!(answer.status, 200, "{request:?}");
+        let counted = format!("reason=\"stalled\"}} {closed}\n");
+        assert!(files.metrics(1).contains(&counted), "{request:?}");
+    }
+}
