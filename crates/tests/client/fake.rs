@@ -39,6 +39,8 @@ pub enum Step {
 pub struct Node {
     /// The answers to PutEntry and Query, in order; afterwards "done".
     pub steps: Mutex<VecDeque<Step>>,
+    /// If this is set, it is the answer to all queries, which then take no steps. A client repeats a query whose answer is late.
+    pub query_answer: Mutex<Option<(ResultKind, &'static [u8])>>,
     pub registrations: Mutex<VecDeque<Step>>,
     pub puts: Mutex<Vec<PutEntryRequest>>,
     pub queries: Mutex<Vec<QueryRequest>>,
@@ -313,7 +315,11 @@ impl Raft for Service {
 
     async fn query(&self, request: Request<QueryRequest>) -> Result<Response<QueryReply>, Status> {
         self.0.queries.lock().unwrap().push(request.into_inner());
-        let (kind, data, cluster_id) = self.step(&self.0.steps).await?;
+        let fixed = *self.0.query_answer.lock().unwrap();
+        let (kind, data, cluster_id) = match fixed {
+            Some((kind, data)) => (kind, data.into(), Bytes::copy_from_slice(&CLUSTER)),
+            None => self.step(&self.0.steps).await?,
+        };
         let leader = self.leader();
         Ok(Response::new(QueryReply {
             kind: kind.into(),

@@ -18,8 +18,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// A node that gives the lock, with the token 7.
 async fn store() -> Fake {
     let node = Fake::start().await;
-    node.will(Step::Say(ResultKind::Rejected, STORE))
-        .will(Step::Say(ResultKind::Ok, b"7"));
+    *node.node.query_answer.lock().unwrap() = Some((ResultKind::Rejected, STORE));
+    node.will(Step::Say(ResultKind::Ok, b"7"));
     node
 }
 
@@ -42,7 +42,7 @@ async fn without_the_key_value_store_there_is_no_lock_and_nothing_is_written() {
         (ResultKind::NotFound, b"LOCK"),
     ] {
         let node = Fake::start().await;
-        node.will(Step::Say(kind, answer));
+        *node.node.query_answer.lock().unwrap() = Some((kind, answer));
         let ran = locked(&node, "echo it runs").await;
         assert_eq!((ran.code, ran.stdout.len()), (1, 0), "{kind:?} {answer:?}");
         ran.assert_says("no locks here");
