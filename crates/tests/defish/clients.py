@@ -313,6 +313,11 @@ def refusals():
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="one/copy", CopySourceIfMatch="")
     assert send("DELETE", "/bare?uploadId=5") == 501
     assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
+    # The Python library of MinIO writes each character beyond ASCII as a reference.
+    one.put_object(Bucket="one", Key="😀😀ü<&#128512;", Body=b"")
+    name = b"&#128512;&#x1F600;&#252;&#60;&amp;#128512;"
+    assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>%s</Key></Object></Delete>" % name) == 200
+    assert one.list_objects_v2(Bucket="one", Prefix="😀")["KeyCount"] == 0
     # The list of names was damaged on its way.
     meant = b"<Delete><Object><Key>b</Key></Object></Delete>"
     for checksum in ({"Content-MD5": base64.b64encode(hashlib.md5(meant).digest()).decode()}, {"x-amz-checksum-crc32": crc32(meant)}):

@@ -109,14 +109,30 @@ impl Request {
     /// What the body says in XML.
     pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
         let body = self.body().await?;
+        let text = str::from_utf8(&body).map_err(|error| s3_error!(MalformedXML, "{error}"))?;
         // The S3 library skips CDATA, also inside a name. A request could then delete the wrong file.
-        if String::from_utf8_lossy(&body).contains("<![CDATA[") {
+        if text.contains("<![CDATA[") {
             let sentence = "write the XML without CDATA. Nothing was changed";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        let read = T::deserialize(&mut Deserializer::new(&body));
+        let text = resolve_high_references(text);
+        let read = T::deserialize(&mut Deserializer::new(text.as_bytes()));
         read.map_err(|error| s3_error!(MalformedXML, "{error}"))
     }
+}
+
+/// Replaces references to characters from U+10000 on, such as `&#128512;` for an emoji, by these characters. The S3 library refuses
+/// such references, and resolves all others.
+fn resolve_high_references(xml: &str) -> String {
+    let resolve = |piece: &str| {
+        let (number, rest) = piece.strip_prefix('#')?.split_once(';')?;
+        let (digits, radix) = number.strip_prefix('x').map_or((number, 10), |it| (it, 16));
+        let character = char::from_u32(u32::from_str_radix(digits, radix).ok()?)?;
+        (character >= '\u{10000}').then(|| format!("{character}{rest}"))
+    };
+    let mut pieces = xml.split('&');
+    let first = pieces.next().unwrap_or_default().to_owned();
+    pieces.fold(first, |all, it| all + &resolve(it).unwrap_or_else(|| format!("&{it}")))
 }
 
 fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> S3Result<Option<T>> {
