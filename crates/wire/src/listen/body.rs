@@ -406,6 +406,10 @@ impl Body for AnswerBody {
                     return Poll::Ready(Some(Ok(trailers)));
                 }
             };
+            if self.call.turn.get().is_some() {
+                let (bytes, _call) = (std::mem::take(&mut self.rest), self.call.clone());
+                self.rest = Bytes::from_owner(BytesOfTransfer { bytes, _call });
+            }
             self.call.connection.hold_answer(self.rest.len());
         }
         Poll::Ready(Some(Ok(self.piece())))
@@ -427,5 +431,20 @@ impl Drop for AnswerBody {
     fn drop(&mut self) {
         let held = self.rest.len() + self.last_piece_bytes;
         self.call.connection.release(held);
+        // If the call lives on, its last bytes are not sent yet: see `BytesOfTransfer`.
+        self.call.begin_waiting_for_caller();
+    }
+}
+
+/// Keeps a transfer, and so its turn, until these bytes are sent. The connection drops the body of an answer earlier, and a piece in its
+/// buffer keeps a whole block in memory.
+struct BytesOfTransfer {
+    bytes: Bytes,
+    _call: Arc<Call>,
+}
+
+impl AsRef<[u8]> for BytesOfTransfer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }

@@ -49,7 +49,7 @@ pub(super) enum Reason {
     TooMuchAnnounced,
     /// The handshake of TLS has failed.
     Untrusted,
-    /// A transfer has waited in vain until others end.
+    /// A transfer has waited too long for other transfers to end.
     NoFreeTurn,
     /// The caller of a transfer neither sent nor read, while another one waited for its turn.
     Stalled,
@@ -124,7 +124,7 @@ pub struct Connection {
     pub(super) port: Arc<Port>,
     serial: u64,
     pub(super) ends: Ends,
-    origin: IpAddr,
+    pub(super) origin: IpAddr,
     speaker: OnceLock<Speaker>,
     /// When the last request was complete, or the last answer read, by [`Port::now`]. See also [`IDLE_BETWEEN_REQUESTS`].
     last_used: AtomicU64,
@@ -157,7 +157,7 @@ pub(super) struct Slot {
 #[derive(Debug)]
 pub struct Call {
     pub(super) connection: Arc<Connection>,
-    /// Since when the call waits for its caller to read the answer, or to send a body that is no gRPC; 0: it does not wait for that.
+    /// Since when the call waits for its caller to read the answer, or to send the body of a request that is not gRPC. 0: it does not wait.
     stalled_since: AtomicU64,
     /// See [`Transfers`](super::Transfers).
     pub(super) turn: OnceLock<SemaphorePermit<'static>>,
@@ -475,8 +475,8 @@ impl Port {
                  it did not accept that of this node"
             ),
             Reason::NoFreeTurn => format!(
-                "a transfer of {from} at {key} was refused: it has waited too long until others end. Let clients transfer \
-                 fewer files at the same time, or spread them over more nodes"
+                "a transfer of {from} at {key} was refused: it has waited too long for other transfers to end. Let clients \
+                 transfer fewer files at the same time, or spread them over more nodes"
             ),
             Reason::Stalled => format!(
                 "a transfer of {from} at {key} was ended: its caller neither sent nor read, and another transfer was waiting"
@@ -653,8 +653,8 @@ impl Call {
         &self.connection
     }
 
-    /// For how long the caller has not read its answer, or has not gone on with a body that is no gRPC. The time in which it waits
-    /// for this node does not count.
+    /// For how long the caller has not read its answer, or has sent nothing of its body (only if the request is not gRPC). The time in
+    /// which it waits for this node does not count.
     pub fn stalled_for(&self) -> Duration {
         match self.stalled_since.load(Relaxed) {
             0 => Duration::ZERO,

@@ -7,7 +7,7 @@ use axum::routing::{get, post};
 use http_body::Frame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::*;
 
@@ -429,26 +429,31 @@ async fn more_open_files_are_advised_only_if_they_would_help() {
     }
 }
 
-/// A port with one turn for transfers, which a stalled caller loses soon. `/large` and `/slow` are transfers. `/slow` reads its body,
-/// and then never ends, like a node whose disk hangs. The receiver hears when a transfer has got its turn.
-async fn one_turn(wait_max: Duration) -> (Arc<Port>, SocketAddr, mpsc::UnboundedReceiver<()>) {
-    let turns: &Transfers = Box::leak(Box::new(Transfers::new(1, wait_max, STALL_MAX)));
-    let (begun, has_begun) = mpsc::unbounded_channel();
+/// A port with so many turns for transfers, which a caller soon loses if it stalls. `/slow` reads its body and then never ends, like a
+/// node whose disk hangs. `/medium` fits into the buffer of its connection. The receiver hears when a transfer has got its turn.
+async fn with_turns(
+    count: usize,
+    wait_max: Duration,
+) -> (Arc<Port>, SocketAddr, UnboundedReceiver<()>) {
+    let turns = Transfers::new(count, wait_max, Duration::from_millis(200));
+    let turns: &Transfers = Box::leak(Box::new(turns));
+    let (begun, has_begun) = unbounded_channel();
     let transfer = async move |request: axum::extract::Request| {
-        if !turns
-            .wait_for_turn(request.extensions().get().unwrap())
-            .await
-        {
+        let call = request.extensions().get().unwrap();
+        if !turns.wait_for_turn(call).await {
             return "refused".to_owned();
         }
+        let (_call, path) = (call.clone(), request.uri().path().to_owned());
         let _ = begun.send(());
-        if request.uri() == "/slow" {
-            let _ = axum::body::to_bytes(request.into_body(), LARGE).await;
-            std::future::pending::<()>().await;
+        let _ = axum::body::to_bytes(request.into_body(), LARGE).await;
+        match &*path {
+            "/slow" => std::future::pending().await,
+            "/medium" => "x".repeat(MEDIUM),
+            _ => "x".repeat(LARGE),
         }
-        "x".repeat(LARGE)
     };
     let port = Port::new("S3", Protocol::Web, Limits::default());
+    port.set_buffer_bytes(2 * MEDIUM);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let (address, router) = (
         listener.local_addr().unwrap(),
@@ -458,43 +463,61 @@ async fn one_turn(wait_max: Duration) -> (Arc<Port>, SocketAddr, mpsc::Unbounded
     (port, address, has_begun)
 }
 
-const STALL_MAX: Duration = Duration::from_millis(200);
+const GET_LARGE: &str = "GET /large HTTP/1.0\r\n\r\n";
+const PUT_SLOW: &str = "PUT /slow HTTP/1.0\r\nContent-Length: 1\r\n\r\n";
 
-async fn begin_request(to: SocketAddr, request: &str) -> TcpStream {
-    let mut stream = dial(2, to).await;
+async fn begin_request(from: u8, to: SocketAddr, request: &str) -> TcpStream {
+    let mut stream = dial(from, to).await;
     stream.write_all(request.as_bytes()).await.unwrap();
     stream
 }
 
+async fn answer_of(mut stream: TcpStream) -> String {
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
 #[tokio::test]
 async fn a_transfer_whose_caller_stalls_gives_its_turn_to_one_that_waits() {
-    for stalling in [
-        "GET /large HTTP/1.0\r\n\r\n",
-        "PUT /slow HTTP/1.0\r\nContent-Length: 2\r\n\r\nx",
-    ] {
-        let (port, address, mut has_begun) = one_turn(SOON / 4).await;
-        let _first = begin_request(address, stalling).await;
+    for stalling in [GET_LARGE, "GET /medium HTTP/1.0\r\n\r\n", PUT_SLOW] {
+        let (port, address, mut has_begun) = with_turns(1, SOON).await;
+        let _first = begin_request(2, address, stalling).await;
         has_begun.recv().await;
-        let mut next = begin_request(address, "GET /large HTTP/1.0\r\n\r\n").await;
-        let length = next.read_to_end(&mut Vec::new()).await.unwrap();
-        assert!(length > LARGE, "{stalling}");
-        assert!(exposition("x", &[&port]).contains("\"stalled\"} 1\n"));
+        let next = begin_request(2, address, GET_LARGE).await;
+        assert!(answer_of(next).await.len() > LARGE, "{stalling}");
+        let counted = exposition("x", &[&port]);
+        assert!(counted.contains("\"stalled\"} 1\n"), "{stalling}");
     }
 }
 
 #[tokio::test]
-async fn a_transfer_that_waits_for_this_node_keeps_its_turn_and_the_next_is_refused() {
-    let (port, address, mut has_begun) = one_turn(Duration::from_secs(2)).await;
-    let mut first = begin_request(address, "PUT /slow HTTP/1.0\r\nContent-Length: 1\r\n\r\n").await;
-    has_begun.recv().await;
-    first.write_all(b"x").await.unwrap();
-    let mut next = begin_request(address, "GET /large HTTP/1.0\r\n\r\n").await;
-    let mut answer = String::new();
-    next.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.ends_with("refused"));
-    assert!(
-        port.shortage()
-            .unwrap()
-            .contains("fewer files at the same time")
-    );
+async fn a_caller_with_all_turns_keeps_them_and_locks_out_only_its_own_address() {
+    let (port, address, mut has_begun) = with_turns(8, Duration::from_secs(2)).await;
+    let mut waiting_for_the_node = Vec::new();
+    for _ in 0..8 {
+        let mut upload = begin_request(2, address, PUT_SLOW).await;
+        has_begun.recv().await;
+        upload.write_all(b"x").await.unwrap();
+        waiting_for_the_node.push(upload);
+    }
+    let same = begin_request(2, address, GET_LARGE).await;
+    assert!(answer_of(same).await.ends_with("refused"));
+    assert!(port.shortage().unwrap().contains("fewer files"));
+    let other = begin_request(3, address, GET_LARGE).await;
+    assert!(answer_of(other).await.len() > LARGE);
+}
+
+#[tokio::test]
+async fn a_call_that_waits_for_its_turn_does_not_count_as_idle() {
+    static NO_TURNS: Transfers = Transfers::new(0, Duration::from_secs(2), SOON);
+    let (waiting, idle) = neighbours(usize::MAX).await;
+    let call = Call::begin(waiting.connection.clone());
+    // The other one was used later, so it would outlive the call.
+    sleep(Duration::from_millis(5)).await;
+    idle.connection.note_use();
+    assert!(!NO_TURNS.wait_for_turn(&call).await);
+    let no_files = rustix::io::Errno::MFILE.into();
+    waiting.connection.port.handle_accept_error(&no_files);
+    assert!(idle.connection.is_lost() && !waiting.connection.is_lost());
 }

@@ -8,53 +8,79 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use super::connections::{Call, Reason, locked};
 
-/// How often a call that waits looks for a transfer that stands still.
+/// How often a call that waits looks for a spare turn, and for a transfer that stands still.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
+
+/// An address with fewer transfers than this may take a spare turn.
+const FEW_TRANSFERS: usize = 4;
 
 /// The transfers of a port.
 #[derive(Debug)]
 pub struct Transfers {
     turns: Semaphore,
+    /// With these, a caller that has taken all other turns does not lock out the rest.
+    spare_turns: Semaphore,
     running: Mutex<Vec<Weak<Call>>>,
     wait_max: Duration,
     stall_max: Duration,
 }
 
 impl Transfers {
-    /// At most `count` transfers run at the same time. Another call waits for up to `wait_max`. It closes a transfer whose caller has
-    /// neither sent nor read for `stall_max`, so that callers who have vanished do not lock others out.
+    /// `count` transfers run at the same time, and an eighth more for addresses that have few. Another call waits for up to `wait_max`.
+    /// Meanwhile it closes transfers whose callers have neither sent nor read for `stall_max`.
     pub const fn new(count: usize, wait_max: Duration, stall_max: Duration) -> Transfers {
         Transfers {
             turns: Semaphore::const_new(count),
+            spare_turns: Semaphore::const_new(count / 8),
             running: Mutex::new(Vec::new()),
             wait_max,
             stall_max,
         }
     }
 
-    /// Waits until `call` may begin its transfer, which ends with the call. Returns false if it has waited in vain.
+    /// Waits until `call` may begin its transfer, which ends when its answer is sent. Returns false if it has not got a turn in time.
     pub async fn wait_for_turn(&'static self, call: &Arc<Call>) -> bool {
-        let (mut turn, begun) = (pin!(self.turns.acquire()), Instant::now());
-        while begun.elapsed() < self.wait_max {
-            let Ok(Ok(turn)) = timeout(LOOK_PAUSE, &mut turn).await else {
+        let (connection, begun) = (&call.connection, Instant::now());
+        let mut queued = pin!(self.turns.acquire());
+        while call.turn.get().is_none() {
+            if begun.elapsed() >= self.wait_max {
+                connection.port.report(connection, Reason::NoFreeTurn);
+                return false;
+            }
+            // The connection is not idle, so it must not be the first to be closed when the port is full.
+            connection.note_use();
+            if let Some(turn) = self.take_spare_turn(call) {
+                self.begin(call, turn);
+            } else if let Ok(Ok(turn)) = timeout(LOOK_PAUSE, &mut queued).await {
+                self.begin(call, turn);
+            } else {
                 self.close_one_that_stalls();
-                continue;
-            };
-            let _ = call.turn.set(turn);
-            call.connection.note_use();
-            let mut running = locked(&self.running);
-            running.retain(|it| it.strong_count() > 0);
-            running.push(Arc::downgrade(call));
-            return true;
+            }
         }
-        let connection = &call.connection;
-        connection.port.report(connection, Reason::NoFreeTurn);
-        false
+        true
+    }
+
+    fn begin(&self, call: &Arc<Call>, turn: SemaphorePermit<'static>) {
+        let _ = call.turn.set(turn);
+        let mut running = locked(&self.running);
+        running.retain(|it| it.strong_count() > 0);
+        running.push(Arc::downgrade(call));
+    }
+
+    fn take_spare_turn(&'static self, call: &Call) -> Option<SemaphorePermit<'static>> {
+        if self.turns.available_permits() > 0 {
+            return None;
+        }
+        let running = locked(&self.running);
+        let calls = running.iter().filter_map(Weak::upgrade);
+        let of_same_address = calls.filter(|it| it.connection.origin == call.connection.origin);
+        let has_few = of_same_address.take(FEW_TRANSFERS).count() < FEW_TRANSFERS;
+        has_few.then(|| self.spare_turns.try_acquire().ok())?
     }
 
     fn close_one_that_stalls(&self) {
@@ -64,9 +90,8 @@ impl Transfers {
             .iter()
             .position(|it| it.upgrade().is_some_and(stalls));
         if let Some(call) = position.and_then(|it| running.remove(it).upgrade()) {
-            call.connection
-                .port
-                .close(&call.connection, Reason::Stalled);
+            let connection = &call.connection;
+            connection.port.close(connection, Reason::Stalled);
         }
     }
 }
