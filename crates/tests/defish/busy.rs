@@ -77,13 +77,32 @@ fn transfers_wait_for_their_turn_and_take_that_of_a_client_that_has_vanished() {
     let (mut get, mut copy) = (put("/photos/cat.jpg", b""), put("/photos/copy", b""));
     get.method = "GET";
     copy.headers = "x-amz-copy-source: photos/cat.jpg\r\n";
-    let mut vanished = Vec::new();
-    for (request, closed) in [(put("/photos/lock", b"small"), 0), (get, 1), (copy, 2)] {
+    let names = format!(
+        "<Delete>{}<Object><Key>a</Key></Object></Delete>",
+        " ".repeat(300_000)
+    );
+    let mut delete = put("/photos", names.as_bytes());
+    (delete.method, delete.query) = ("POST", "delete=");
+    let closed = || {
+        let metrics = files.metrics(1);
+        let count = metrics
+            .lines()
+            .find_map(|it| it.split_once("\"stalled\"} "));
+        count.unwrap().1.parse::<usize>().unwrap()
+    };
+    let (lock, mut vanished) = (put("/photos/lock", b"small"), Vec::new());
+    for (request, waits) in [(lock, false), (get, true), (copy, true), (delete, true)] {
         // All turns are taken before each request.
-        vanished.resize_with(TRANSFERS + closed.max(1) - 1, stall);
+        vanished.resize_with(TRANSFERS + closed(), stall);
+        let closed_before = closed();
         let answer = files.cluster.block_on(client().ask(request)).unwrap();
-        assert_eq!(answer.status, 200, "{request:?}");
-        let counted = format!("reason=\"stalled\"}} {closed}\n");
-        assert!(files.metrics(1).contains(&counted), "{request:?}");
+        let has_waited = closed() > closed_before;
+        assert_eq!(
+            (answer.status, has_waited),
+            (200, waits),
+            "{} {}",
+            request.method,
+            request.path
+        );
     }
 }

@@ -21,11 +21,11 @@ use crate::locked;
 const ARRIVED_MAX: usize = 100_000;
 
 /// So many parts can be on their way to this disk. Each keeps about [`WRITE_BYTES`] in memory until the disk takes them, even if its
-/// sender has given up. This is the share of one store when all gateways are busy with uploads.
-pub const ARRIVING_MAX: usize = COPIES * TRANSFERS;
+/// sender has given up. When all gateways are busy with uploads, a store gets [`COPIES`] times [`TRANSFERS`] on average.
+pub const ARRIVING_MAX: usize = (COPIES + 1) * TRANSFERS;
 
 /// How long an upload waits for one write to this disk. The store reads nothing from the connection meanwhile, and does not notice
-/// if the sender has gone. Without this deadline, a disk that hangs would use up all connections of the port.
+/// if the sender has gone. Without this deadline, a disk that hangs would keep these connections for ever.
 pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// How much of a part is collected before it is written.
@@ -348,9 +348,9 @@ mod tests {
         disk.to_store = to_store;
         let disk = Arc::new(disk);
         // Each sender gives up at once.
-        let ended = (0..1000).filter_map(|id| store(&disk, id, b"lost").now_or_never());
+        let ended = (0..2000).filter_map(|id| store(&disk, id, b"lost").now_or_never());
         let refused = ended.filter(Result::is_err).count();
-        assert_eq!(refused, 1000 - ARRIVING_MAX);
+        assert_eq!(refused, 2000 - ARRIVING_MAX);
         assert_eq!(queue.try_iter().count(), ARRIVING_MAX);
         let waits = store(&disk, 1, b"next").now_or_never().is_none();
         assert!(waits, "there is room again when the queue is empty");

@@ -17,9 +17,13 @@ const LINE_BYTES_MAX: usize = 256;
 /// What ends each line, and each chunk.
 const END: Bytes = Bytes::from_static(b"\r\n");
 
-/// The same body, but each piece of an unsigned chunk that comes from the network is a chunk of its own.
-pub fn cut_chunks(body: Body) -> Body {
-    let mut cutter = Cutter::default();
+/// The same body, but each piece of an unsigned chunk that comes from the network is a chunk of its own. It ends with an error if its
+/// chunks have more bytes than the request has `announced`: a request that announces few does not wait for its turn.
+pub fn cut_chunks(body: Body, announced: u64) -> Body {
+    let mut cutter = Cutter {
+        announced,
+        ..Cutter::default()
+    };
     // The first line follows no chunk.
     cutter.line.extend(END);
     let cut = body.into_data_stream().map(move |it| cutter.cut(it?));
@@ -33,6 +37,8 @@ struct Cutter {
     line: Vec<u8>,
     /// The bytes of the present chunk that have not come yet.
     left: u64,
+    /// How many bytes the later chunks may have together.
+    announced: u64,
     is_signed: bool,
     /// Only trailers follow.
     has_ended: bool,
@@ -71,6 +77,11 @@ impl Cutter {
         (self.is_signed, self.has_ended) = (line.contains(&b';'), self.left == 0);
         let fits = !self.is_signed || self.left <= SIGNED_CHUNK_BYTES_MAX;
         ensure!(fits, "a signed chunk has at most 16 MiB");
+        ensure!(
+            self.left <= self.announced,
+            "more bytes come than were announced"
+        );
+        self.announced -= self.left;
         Ok((self.is_signed || self.has_ended).then(|| line.slice(END.len()..)))
     }
 }
@@ -84,7 +95,8 @@ mod tests {
     async fn cut(body: &str, size: usize) -> Result<String> {
         let pieces = body.as_bytes().chunks(size).map(Bytes::copy_from_slice);
         let pieces = stream::iter(Vec::from_iter(pieces.map(anyhow::Ok)));
-        let cut = axum::body::to_bytes(cut_chunks(Body::from_stream(pieces)), usize::MAX);
+        let cut = cut_chunks(Body::from_stream(pieces), 5 << 30);
+        let cut = axum::body::to_bytes(cut, usize::MAX);
         Ok(String::from_utf8(cut.await?.into())?)
     }
 
@@ -113,6 +125,7 @@ mod tests {
             "1000001;chunk-signature=a\r\n",
             "1\r\nab1\r\n",
             "size\r\n",
+            "1\r\na\r\n140000000\r\n",
             &long,
         ] {
             assert!(cut(body, 7).await.is_err(), "{body}");

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::HttpBody as _;
 use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
 use percent_encoding::percent_decode_str;
@@ -16,6 +17,9 @@ use super::access::{check_presigned, check_unambiguous};
 
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;
+
+/// A larger request in XML counts as a transfer.
+const SMALL_XML_BYTES: u64 = 256 << 10;
 
 /// How long a transfer waits for its turn. The libraries of AWS wait a minute for an answer.
 const TURN_WAIT: Duration = Duration::from_secs(30);
@@ -87,11 +91,11 @@ impl Request {
         parse(name, &self.header(name).unwrap_or_default())
     }
 
-    /// Waits until this request may transfer the bytes of a file of this size. A file that is in the log never waits, so that locks
-    /// work on a busy node.
-    pub async fn wait_for_turn(&self, size: u64) -> S3Result<()> {
+    /// Waits until this request may have so many `bytes` in memory, or a block of a file of this size. A file that is in the log never
+    /// waits, so that locks work on a busy node.
+    pub async fn wait_for_turn(&self, bytes: u64) -> S3Result<()> {
         let call = self.http.extensions.get::<Arc<Call>>();
-        match call.filter(|_| size > INLINE_BYTES as u64) {
+        match call.filter(|_| bytes > INLINE_BYTES as u64) {
             Some(call) if !TURNS.wait_for_turn(call).await => Err(s3_error!(
                 SlowDown,
                 "this node is busy with {TRANSFERS} other transfers. Nothing was changed: try again, or try another node"
@@ -102,6 +106,10 @@ impl Request {
 
     /// The whole body, for all requests but those that bring a file. It can be read more than once.
     pub async fn body(&mut self) -> S3Result<Bytes> {
+        let size = self.http.input.size_hint().upper().unwrap_or(u64::MAX);
+        if size > SMALL_XML_BYTES {
+            self.wait_for_turn(size).await?;
+        }
         let body = self.http.input.store_all_limited(XML_BYTES_MAX).await;
         body.map_err(|error| s3_error!(MaxMessageLengthExceeded, "{error}"))
     }
@@ -132,7 +140,9 @@ fn resolve_high_references(xml: &str) -> String {
     };
     let mut pieces = xml.split('&');
     let first = pieces.next().unwrap_or_default().to_owned();
-    pieces.fold(first, |all, it| all + &resolve(it).unwrap_or_else(|| format!("&{it}")))
+    pieces.fold(first, |all, it| {
+        all + &resolve(it).unwrap_or_else(|| format!("&{it}"))
+    })
 }
 
 fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> S3Result<Option<T>> {

@@ -97,7 +97,12 @@ impl Service {
         check_age(request.headers())?;
         if !is_form(request.method(), request.headers()) {
             let is_chunked = begins_with(request.headers(), "x-amz-content-sha256", "STREAMING-");
-            let request = request.map(|body| if is_chunked { cut_chunks(body) } else { body });
+            let announced = request.headers().get("x-amz-decoded-content-length");
+            let announced = announced.and_then(|it| it.to_str().ok()?.parse().ok());
+            let request = match is_chunked {
+                true => request.map(|body| cut_chunks(body, announced.unwrap_or(0))),
+                false => request,
+            };
             return Ok(self.call_library(request).await);
         }
         let ((head, form), most) = (request.into_parts(), FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX);
