@@ -37,7 +37,7 @@ pub const COPIES: usize = 3;
 /// With so many copies a file is accepted. The others follow.
 pub const LEAST_COPIES: usize = 2;
 
-/// The uploads, downloads and copies that one gateway serves at the same time. Each needs about 3 MiB of memory.
+/// The uploads, downloads and copies that one gateway serves at the same time. Each needs up to 4 MiB of memory.
 pub const TRANSFERS: usize = 256;
 
 /// The tickets that one entry opens. Their ids begin at a multiple of this.

@@ -91,14 +91,14 @@ impl Request {
         parse(name, &self.header(name).unwrap_or_default())
     }
 
-    /// Waits until this request may have so many `bytes` in memory, or a block of a file of this size. A file that is in the log never
-    /// waits, so that locks work on a busy node.
+    /// Waits until this request may transfer a file or a body of so many `bytes`. For a range, name the size of the file: a whole block
+    /// is read. A file that is in the log never waits, so that locks work on a busy node.
     pub async fn wait_for_turn(&self, bytes: u64) -> S3Result<()> {
         let call = self.http.extensions.get::<Arc<Call>>();
         match call.filter(|_| bytes > INLINE_BYTES as u64) {
             Some(call) if !TURNS.wait_for_turn(call).await => Err(s3_error!(
                 SlowDown,
-                "this node is busy with {TRANSFERS} other transfers. Nothing was changed: try again, or try another node"
+                "this node is busy with too many other transfers. Nothing was changed: try again, or try another node"
             )),
             _ => Ok(()),
         }

@@ -475,11 +475,11 @@ impl Port {
                  it did not accept that of this node"
             ),
             Reason::NoFreeTurn => format!(
-                "a transfer of {from} at {key} was refused: it has waited too long for other transfers to end. Let clients \
+                "a request of {from} to {key} was refused: it has waited too long for other transfers to end. Let clients \
                  transfer fewer files at the same time, or spread them over more nodes"
             ),
             Reason::Stalled => format!(
-                "a transfer of {from} at {key} was ended: its caller neither sent nor read, and another transfer was waiting"
+                "a connection of {from} to {key} was closed: its transfer was very slow or stood still, and another one was waiting"
             ),
         }
     }
@@ -664,10 +664,10 @@ impl Call {
 
     /// The call cannot go on until its caller reads or sends. If it waits already, its time goes on.
     pub(super) fn begin_waiting_for_caller(&self) {
-        let now = self.connection.port.now();
-        let _ = self
-            .stalled_since
-            .compare_exchange(0, now, Relaxed, Relaxed);
+        if self.stalled_since.load(Relaxed) == 0 {
+            self.stalled_since
+                .store(self.connection.port.now(), Relaxed);
+        }
     }
 
     /// The caller has read or sent something.
