@@ -40,7 +40,8 @@ const MACHINE_SILENCE: Duration = Duration::from_secs(10);
 /// On a connection without traffic, the kernel asks so often whether the other machine is still there (TCP keep-alive).
 const KEEP_ALIVE_PAUSE: Duration = Duration::from_secs(2);
 
-/// A connection that was not used for so long is closed. The other store would close it later, perhaps just when a request is sent.
+/// This node closes a connection that it has not used for so long. Otherwise the other store would close it, perhaps just when this
+/// node sends a request.
 const IDLE_TIME: Duration = Duration::from_secs(30);
 
 /// The longest body of an answer whose status is not 200.
@@ -115,7 +116,8 @@ impl Peers {
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIME)
-            // A store answers many uploads at once. With fewer, most connections would be closed then, and opened again.
+            // A store answers many uploads at the same moment. A smaller pool would close most of their connections, and the next
+            // uploads would open new ones.
             .pool_max_idle_per_host(TRANSFERS)
             .build(connector);
         Ok(Peers {

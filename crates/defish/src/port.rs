@@ -27,7 +27,7 @@ pub fn open_port(node: &Node, security: &Security) -> (Arc<Port>, Router) {
         held_bytes: usize::MAX,
         greeting: SILENCE_MAX,
         body: SILENCE_MAX,
-        // The other half is for the connections to other stores, and for parts.
+        // The port may use half of the file descriptors. The store needs the rest to call other stores, and to open parts.
         ..listen::Limits::with_connections(CONNECTIONS, descriptors::for_connections() / 2)
     };
     let port = Port::secured("S3", Protocol::Web, limits, security.identity().cloned());

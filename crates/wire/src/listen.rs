@@ -9,8 +9,8 @@
 //!   client gets in, even if all share one address. A slow transfer is spared: see [`IDLE_BETWEEN_REQUESTS`].
 //! - **Kept connections.** Connections that the node needs, such as those of its peers, are never closed to make room
 //!   ([`Connection::keep`]).
-//! - **Transfers.** A service that sends or receives whole files lets them wait for their turn ([`Transfers`]). A caller with
-//!   many transfers delays others of its own address, and leaves a few turns to the rest.
+//! - **Transfers.** A service that sends or receives whole files lets them wait for their turn ([`Transfers`]). Some turns
+//!   are kept for addresses that have few transfers, so that one caller cannot take all.
 //! - **Secure ports.** If the port has an identity ([`Port::secured`]), callers speak TLS or plain text, and the port
 //!   finds out who they are ([`Connection::speaker`]). The service behind it decides what they may do. A port can get its
 //!   identity while it is open ([`Port::secure`]).

@@ -662,7 +662,7 @@ impl Call {
         }
     }
 
-    /// The call cannot go on until its caller reads or sends. If it waits already, its time goes on.
+    /// Starts the clock of [`Call::stalled_for`], unless it runs already: the call cannot go on until its caller reads or sends.
     pub(super) fn begin_waiting_for_caller(&self) {
         if self.stalled_since.load(Relaxed) == 0 {
             self.stalled_since
@@ -670,7 +670,7 @@ impl Call {
         }
     }
 
-    /// The caller has read or sent something.
+    /// Resets that clock, because the caller has read or sent something.
     pub(super) fn end_waiting_for_caller(&self) {
         self.stalled_since.store(0, Relaxed);
     }

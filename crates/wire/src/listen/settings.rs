@@ -71,7 +71,7 @@ pub enum Protocol {
 pub struct Limits {
     /// Connections at the same time.
     pub connections: usize,
-    /// The limit of open files is what keeps `connections` low: see [`Limits::with_connections`].
+    /// Whether a higher limit of open files would allow more `connections`. Only then does the log advise to raise it.
     pub lacks_files: bool,
     /// Bytes in memory, of all connections together: of requests that are not complete, and of answers that are
     /// not read.

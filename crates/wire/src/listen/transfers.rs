@@ -23,7 +23,7 @@ const FEW_TRANSFERS: usize = 4;
 #[derive(Debug)]
 pub struct Transfers {
     turns: Semaphore,
-    /// With these, a caller that has taken all other turns does not lock out the rest.
+    /// Kept for addresses with few transfers, so that one caller cannot lock out all others.
     spare_turns: Semaphore,
     running: Mutex<Vec<Weak<Call>>>,
     wait_max: Duration,
