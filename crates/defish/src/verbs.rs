@@ -6,6 +6,7 @@ mod leave;
 mod put;
 mod remote;
 mod rescue;
+mod retry;
 mod status;
 mod transfer;
 

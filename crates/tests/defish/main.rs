@@ -22,6 +22,7 @@ mod files;
 mod large;
 mod no_majority;
 mod repair;
+mod retries;
 #[allow(dead_code)]
 mod s3;
 mod secure;

@@ -1,24 +1,29 @@
 //! `defish put`: sends a file by one request, or in parts if it is large.
 
+use std::io::{ErrorKind::UnexpectedEof, SeekFrom};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
-use axum::http::{Method, StatusCode, request::Builder};
+use axum::http::{Method, Response, StatusCode, request::Builder};
+use bytes::Bytes;
 use defish_core::limits::{FILE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS};
-use futures_util::{TryStreamExt as _, stream};
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, Take};
+use futures_util::{StreamExt as _, stream};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::{fs::File, time::timeout};
 use wire::task::spawn_blocking;
 
 use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
+use super::retry::{retry, retry_idempotent};
 use super::transfer::{Progress, ending_signals, standard_stream};
 use crate::locked;
 
 /// How much of a file is read at once.
-const PIECE_BYTES: usize = 256 << 10;
+const PIECE_BYTES: u64 = 256 << 10;
 
 /// A part of what comes through a pipe. It is in memory, because a request begins with its length.
 const PIPE_PART_BYTES: u64 = 64 << 20;
@@ -56,21 +61,31 @@ impl Put {
         let unreadable = || format!("cannot read {}", self.local.display());
         let source = Source::open(&self.local, self.part_size).await;
         let mut source = source.with_context(unreadable)?;
-        let first = source.next_part().await.with_context(unreadable)?;
-        make_missing_bucket(s3, bucket).await?;
+        source.next_part().await.with_context(unreadable)?;
         if source.has_ended {
-            let request = self.with_condition(s3.request(Method::PUT, &path, ""));
-            let answer = s3.upload(request, first.0, first.1).await?;
-            return expect(StatusCode::OK, answer).await.map(drop);
+            let put = async || {
+                make_missing_bucket(s3, bucket).await?;
+                let request = self.with_condition(s3.request(Method::PUT, &path, ""));
+                source.send_part(s3, request).await.map(drop)
+            };
+            return retry(put).await;
         }
+        let begin = async || {
+            make_missing_bucket(s3, bucket).await?;
+            expect(
+                StatusCode::OK,
+                s3.ask(Method::POST, &path, "uploads=").await?,
+            )
+            .await
+        };
+        let begun = retry(begin).await?;
         let mut signals = ending_signals()?;
         let interruption = spawn_blocking(move || signals.forever().next());
-        let begun = s3.ask(Method::POST, &path, "uploads=").await?;
-        let begun = read_xml(expect(StatusCode::OK, begun).await?).await;
+        let begun = read_xml(begun).await;
         let id = element(&begun, "UploadId").context("no upload has begun: try again")?;
         let upload = format!("uploadId={id}");
         let error = tokio::select! {
-            sent = self.send_parts(s3, &path, &upload, first, source) => match sent {
+            sent = self.send_parts(s3, &path, &upload, source) => match sent {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             },
@@ -84,13 +99,12 @@ impl Put {
         }))
     }
 
-    /// Sends `part` and all that follow it, and then makes a file of them. `upload` is the parameter that names the upload.
+    /// Sends the present part of `source` and all that follow it, and then makes a file of them. `upload` is the parameter that names the upload.
     async fn send_parts(
         &self,
         s3: &Remote,
         path: &str,
         upload: &str,
-        mut part: Part,
         mut source: Source,
     ) -> Result<()> {
         let mut list = String::new();
@@ -99,24 +113,29 @@ impl Put {
                 number <= PARTS,
                 "a file has at most {PARTS} parts: raise --part-size"
             );
-            let request = s3.request(Method::PUT, path, &format!("partNumber={number}&{upload}"));
-            let answer = expect(StatusCode::OK, s3.upload(request, part.0, part.1).await?).await?;
+            let query = format!("partNumber={number}&{upload}");
+            let request = || s3.request(Method::PUT, path, &query);
+            let answer = retry_idempotent(async || source.send_part(s3, request()).await).await?;
             let etag = answer.headers().get("etag").context("a part got no ETag")?;
             let etag = etag.to_str()?;
             list += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
             if source.has_ended {
                 break;
             }
-            part = source.next_part().await?;
+            source.next_part().await?;
             // A pipe may end exactly behind a part.
-            if part.0 == 0 {
+            if source.part.is_empty() {
                 break;
             }
         }
         let list = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
-        let request = self.with_condition(s3.request(Method::POST, path, upload));
-        let answer = s3.send(request, list.len() as u64, list.into()).await?;
-        expect(StatusCode::OK, answer).await.map(drop)
+        // The log keeps its answer to this request for a day, so a second attempt does not find its own file in the way.
+        let complete = async || {
+            let request = self.with_condition(s3.request(Method::POST, path, upload));
+            let answer = s3.send(request, list.len() as u64, list.clone().into());
+            expect(StatusCode::OK, answer.await?).await.map(drop)
+        };
+        retry_idempotent(complete).await
     }
 
     /// Adds the condition of `--new` to the request that gives the file its name.
@@ -128,7 +147,7 @@ impl Put {
     }
 }
 
-/// This comes first, because the body of a PUT cannot be sent a second time.
+/// This comes first, so that no large body is sent in vain.
 async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     if s3.ask(Method::HEAD, bucket, "").await?.status() == StatusCode::NOT_FOUND {
         let made = expect(StatusCode::OK, s3.ask(Method::PUT, bucket, "").await?).await;
@@ -137,17 +156,15 @@ async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     Ok(())
 }
 
-/// The next piece of a part, and what is left of it. `None` at its end.
-async fn read_piece(mut left: Take<File>) -> Result<Option<(Vec<u8>, Take<File>)>> {
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
-    let has_more = left.read_buf(&mut piece).await? > 0;
-    let is_short = !has_more && left.limit() > 0;
-    ensure!(!is_short, "it is shorter than its size said");
-    Ok(has_more.then_some((piece, left)))
+/// Reads the piece of `file` that begins at `from`, and ends at `end` at the latest. It does not use the position in the file, because
+/// an attempt that has failed may still be reading.
+fn read_piece(file: &std::fs::File, from: u64, end: u64) -> Result<Vec<u8>> {
+    let mut piece = vec![0; PIECE_BYTES.min(end - from) as usize];
+    match file.read_exact_at(&mut piece, from) {
+        Err(error) if error.kind() == UnexpectedEof => bail!("it is shorter than its size said"),
+        read => Ok(read.map(|()| piece)?),
+    }
 }
-
-/// The length of a part, and its bytes.
-type Part = (u64, Body);
 
 /// The local file, which is read part by part.
 struct Source {
@@ -155,6 +172,12 @@ struct Source {
     part_bytes: u64,
     /// The bytes that are in no part yet. `None`: the system does not know the size, as with a pipe.
     left: Option<u64>,
+    /// The present part, counted from the first byte that is sent.
+    part: Range<u64>,
+    /// Where it ends in the file. Standard input may be a file of which somebody has read the beginning.
+    position: u64,
+    /// Its bytes, if they come from a pipe.
+    piped: Bytes,
     /// It is certain that no further part has bytes.
     has_ended: bool,
     progress: Arc<Mutex<Progress>>,
@@ -182,25 +205,59 @@ impl Source {
             file,
             part_bytes: wanted.max(size.div_ceil(PARTS.into())),
             left,
+            part: 0..0,
+            position: 0,
+            piped: Bytes::new(),
             has_ended: false,
             progress: Arc::new(Mutex::new(Progress::of(size))),
         })
     }
 
-    /// The next part; an empty one at the end. The part before must have been sent, since all share the position in the file.
-    async fn next_part(&mut self) -> Result<Part> {
-        let (file, progress) = (self.file.try_clone().await?, self.progress.clone());
-        let Some(left) = self.left else {
+    /// Goes on to the next part, which is empty at the end.
+    async fn next_part(&mut self) -> Result<()> {
+        let length = if let Some(left) = &mut self.left {
+            let length = self.part_bytes.min(*left);
+            *left -= length;
+            self.has_ended = *left == 0;
+            self.position = self.file.seek(SeekFrom::Current(length as i64)).await?;
+            length
+        } else {
+            // Free the memory of the last part first.
+            self.piped = Bytes::new();
             let mut bytes = Vec::with_capacity(self.part_bytes as usize);
-            let length = file.take(self.part_bytes).read_to_end(&mut bytes).await? as u64;
+            let mut part = (&mut self.file).take(self.part_bytes);
+            let length = part.read_to_end(&mut bytes).await? as u64;
             self.has_ended = length < self.part_bytes;
-            locked(&progress).add(&bytes);
-            return Ok((length, bytes.into()));
+            locked(&self.progress).add(&bytes);
+            self.piped = bytes.into();
+            length
         };
-        let length = left.min(self.part_bytes);
-        (self.left, self.has_ended) = (Some(left - length), length == left);
-        let pieces = stream::try_unfold(file.take(length), read_piece);
-        let pieces = pieces.inspect_ok(move |piece| locked(&progress).add(piece));
-        Ok((length, Body::from_stream(pieces)))
+        self.part = self.part.end..self.part.end + length;
+        Ok(())
+    }
+
+    /// Sends the present part as the body of `request`. This can be done more than once.
+    async fn send_part(&self, s3: &Remote, request: Builder) -> Result<Response<Body>> {
+        let length = self.part.end - self.part.start;
+        let body = match self.left {
+            Some(_) => self.read_part(length).await?,
+            None => self.piped.clone().into(),
+        };
+        expect(StatusCode::OK, s3.upload(request, length, body).await?).await
+    }
+
+    /// A body that reads the present part, of this `length`, from the file.
+    async fn read_part(&self, length: u64) -> Result<Body> {
+        let file = Arc::new(self.file.try_clone().await?.into_std().await);
+        let (end, progress) = (self.position, self.progress.clone());
+        locked(&progress).done = self.part.start;
+        let offsets = stream::iter((end - length..end).step_by(PIECE_BYTES as usize));
+        Ok(Body::from_stream(offsets.then(move |from| {
+            let (file, progress) = (file.clone(), progress.clone());
+            async move {
+                let piece = spawn_blocking(move || read_piece(&file, from, end)).await?;
+                piece.inspect(|piece| locked(&progress).add(piece))
+            }
+        })))
     }
 }

@@ -19,6 +19,7 @@ use ring::hmac;
 use tokio::{sync::Notify, time::timeout};
 use wire::tls::believing;
 
+use super::retry::Temporary;
 use crate::s3::{REGION, UNRESERVED, iso_date};
 use crate::{checksum::Sum, hex, locked};
 
@@ -144,12 +145,18 @@ impl Remote {
         let request = self.signed(request.header("content-length", length).body(body)?)?;
         let only_reads = request.method().is_safe();
         self.send_within(SILENCE, request).await.map_err(|error| {
-            let meaning = match error.downcast_ref().is_some_and(legacy::Error::is_connect) {
+            let broken = error.downcast_ref::<legacy::Error>();
+            let meaning = match broken.is_some_and(legacy::Error::is_connect) {
                 true => NOT_CONNECTED,
                 false if only_reads => "",
                 false => ", so it is not known whether anything was changed",
             };
-            error.context(format!("no answer of {}{meaning}", self.host()))
+            let sentence = format!("no answer of {}{meaning}", self.host());
+            match broken {
+                Some(_) => error.context(Temporary::InDoubt(sentence)),
+                // The node has been silent for minutes. Nobody wants to wait for that again.
+                None => error.context(sentence),
+            }
         })
     }
 
@@ -247,16 +254,22 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
         return Ok(answer);
     }
     let xml = read_xml(answer).await;
-    Err(match (element(&xml, "Code"), element(&xml, "Message")) {
-        (Some(code), Some(message)) => anyhow!("{message} ({code})"),
-        (Some(code), None) if code == "SignatureDoesNotMatch" => {
-            anyhow!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
+    let code = element(&xml, "Code");
+    let sentence = match (code.as_deref(), element(&xml, "Message")) {
+        (Some(code), Some(message)) => format!("{message} ({code})"),
+        (Some(code @ "SignatureDoesNotMatch"), None) => {
+            format!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
         }
-        (Some(code), None) => anyhow!("refused: {code}"),
+        (Some(code), None) => format!("refused: {code}"),
         // A proxy answers so also if the node has done the work.
-        _ if status.is_server_error() => anyhow!("{status}: the outcome is not known. Try again"),
-        _ => anyhow!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
-    })
+        _ if status.is_server_error() => format!("{status}: the outcome is not known. Try again"),
+        _ => format!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
+    };
+    match code.as_deref() {
+        Some("SlowDown" | "ServiceUnavailable") => bail!(Temporary::Unavailable(sentence)),
+        _ if status.is_server_error() => bail!(Temporary::InDoubt(sentence)),
+        _ => bail!(sentence),
+    }
 }
 
 /// The body of a short answer. Empty: it cannot be read.

@@ -18,6 +18,7 @@ use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::remote::{Remote, SILENCE, expect, split_name};
+use super::retry::retry;
 use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX, Sum};
 
 /// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
@@ -31,7 +32,8 @@ pub fn show_progress(line: &str) {
 pub struct Progress {
     /// 0: nobody knows how many bytes will come.
     all: u64,
-    done: u64,
+    /// It goes back when a part is sent again.
+    pub done: u64,
     begun: Instant,
     /// The second, since the beginning, in which it last showed something; 0: never.
     shown_at: u64,
@@ -104,9 +106,12 @@ pub async fn get(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
         local.is_dir() || !local.to_string_lossy().ends_with('/'),
         "{local:?} is no folder, and nothing was written: make it first"
     );
-    let request = s3.request(Method::GET, &format!("{bucket}/{key}"), "");
-    let request = request.header("x-amz-checksum-mode", "ENABLED");
-    let answer = expect(StatusCode::OK, s3.send(request, 0, Body::empty()).await?).await?;
+    let ask = async || {
+        let request = s3.request(Method::GET, &format!("{bucket}/{key}"), "");
+        let request = request.header("x-amz-checksum-mode", "ENABLED");
+        expect(StatusCode::OK, s3.send(request, 0, Body::empty()).await?).await
+    };
+    let answer = retry(ask).await?;
     let not_written = || format!("{} was not written", local.display());
     if direct.is_none() && is_special_file(local) {
         let opened = File::options().append(true).open(local).await;
@@ -223,8 +228,8 @@ async fn write(answer: Response<Body>, file: &mut File) -> Result<()> {
 pub async fn delete(s3: &Remote, remote: &str) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let path = format!("{bucket}/{key}");
-    let answer = s3.ask(Method::DELETE, &path, "").await?;
-    expect(StatusCode::NO_CONTENT, answer).await.map(drop)
+    let ask = || s3.ask(Method::DELETE, &path, "");
+    retry(async || expect(StatusCode::NO_CONTENT, ask().await?).await.map(drop)).await
 }
 
 #[cfg(test)]
