@@ -173,6 +173,30 @@ fn new_nodes_join_with_a_token() {
     cluster.eventually("it is taken in", SOON, serves);
 }
 
+#[test]
+fn a_new_node_names_the_node_that_it_misses_and_not_only_another_new_one() {
+    let mut cluster = Cluster::new(3);
+    let data = cluster.node(1).data.display().to_string();
+    let said = succeeds(&cluster, &["init", "--data", &data]);
+    let all = Vec::from_iter(cluster.numbers().map(|it| cluster.node(it).ip.to_string()));
+    cluster.set("LEEKY_INTRODUCERS", &all.join(","));
+    for number in [2, 3] {
+        cluster.set_for(number, TOKEN, &token(&said));
+        cluster.start(number);
+    }
+    let alarm = cluster.eventually("it gives advice", 2 * SOON, |cluster| {
+        let mut alarms = cluster.status(2)?.alarms.into_iter();
+        alarms.find(|it| it.contains("begin a new one"))
+    });
+    for number in [1, 3] {
+        let address = cluster.address(number).to_string();
+        assert!(alarm.contains(&address), "{alarm}");
+    }
+    let log = cluster.log(2, Process::Raft);
+    let first = log.lines().find(|it| it.contains("this node is new"));
+    assert!(!first.unwrap().contains("begin a new one"), "{log}");
+}
+
 /// How long the certificate is still good that others have signed for this node.
 fn left(data: &Path) -> Duration {
     let Ok(Some(Secrets::Node(file))) = Secrets::read(data, "") else {

@@ -641,8 +641,8 @@ where
 /// Why there is no TLS on a connection: the other end does not speak it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it speaks plain text: its cluster is not secure, secure/authority.pem is missing in its data directory, or its program is \
-     too old"
+    "it speaks plain text: its cluster is not secure, it has no certificate yet, secure/authority.pem is missing in its data \
+     directory, or its program is too old"
 )]
 struct PlainText;
 

@@ -32,12 +32,15 @@ use crate::shared::DaemonState;
 /// Name of the alarm while this node gets no new certificate, or no keys.
 const ALARM: &str = "no new certificate";
 
+/// An error names the failures of so many nodes.
+const FAILURES_SHOWN: usize = 3;
+
 /// Asks other nodes for a certificate or keys: sends `request` to one node after the other, until `accept` takes a reply. The order is
 /// the leader, the introducers (seed nodes from the configuration), then all known nodes. `credential` has this node's TLS client
 /// settings. After any failure the next node is tried, so one faulty node cannot block this one.
 ///
 /// # Errors
-/// The first denial, because it says most. If no node denied the request, the last failure.
+/// The first denial, because it says most. If no node denied the request, some of the other failures.
 async fn ask<T>(
     shared: &DaemonState,
     credential: &Credential,
@@ -47,8 +50,8 @@ async fn ask<T>(
     request.node_id = wire::id_bytes(shared.id.0);
     let mut addresses = signer_addresses(shared).await;
     let mut asked = BTreeSet::new();
-    let mut last_failure =
-        "no other node is known here: Introducers names where to look".to_owned();
+    // Those of nodes that have answered come first. Other new nodes cannot even be connected to, and must not hide the cause.
+    let mut failures = VecDeque::new();
     let mut first_denial = None;
     while let Some(address) = addresses.pop_front() {
         // Ask each address once, and only a limited number of them.
@@ -61,29 +64,36 @@ async fn ask<T>(
         let mut client = match opened.await {
             Ok(channel) => CertificatesClient::new(channel),
             Err(reason) => {
-                last_failure = reason;
+                failures.push_back(reason);
                 continue;
             }
         };
         match timeout(CERTIFY_DEADLINE, client.certify(request.clone())).await {
             Ok(Ok(reply)) => match accept(reply.get_ref()) {
                 Ok(accepted) => return Ok(accepted),
-                Err(error) => last_failure = format!("{address} is of no use: {error}"),
+                Err(error) => failures.push_front(format!("{address} is of no use: {error}")),
             },
             Ok(Err(status)) => {
-                last_failure = format!("{address} says: {}", status_line(&status));
+                let failure = format!("{address} says: {}", status_line(&status));
                 let detail = detail_of(&status).unwrap_or_default();
                 if detail.kind() == ErrorKind::Denied {
-                    first_denial.get_or_insert(last_failure.clone());
+                    first_denial.get_or_insert(failure.clone());
                 }
+                failures.push_front(failure);
                 // Only the leader can let a new node in, and the error may say where it is.
                 let leader = detail.leader.map(|it| it.address.parse::<SocketAddr>());
                 addresses.extend(leader.and_then(Result::ok));
             }
-            Err(_) => last_failure = format!("{address} does not answer in time"),
+            Err(_) => failures.push_front(format!("{address} does not answer in time")),
         }
     }
-    Err(anyhow::Error::msg(first_denial.unwrap_or(last_failure)))
+    anyhow::ensure!(
+        !failures.is_empty(),
+        "no other node is known here: Introducers names where to look"
+    );
+    failures.truncate(FAILURES_SHOWN);
+    let failures = Vec::from(failures).join("; ");
+    Err(anyhow::Error::msg(first_denial.unwrap_or(failures)))
 }
 
 /// Where a node may be that signs certificates, with the likeliest first.

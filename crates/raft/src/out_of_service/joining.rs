@@ -10,7 +10,7 @@ use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets};
 
 use crate::clients::listeners::Listeners;
 use crate::cluster::certificates;
-use crate::limits::CERTIFY_PAUSE;
+use crate::limits::{CERTIFY_PATIENCE, CERTIFY_PAUSE};
 use crate::logging;
 use crate::node::directory;
 use crate::out_of_service::OutOfService;
@@ -38,18 +38,27 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
     // `status` shows "no-certificate" as the role.
     let service = OutOfService::new(shared, "no-certificate", refusal);
     let asks = async {
+        let (mut failures, mut advice) = (0, String::new());
         loop {
-            match certificates::apply_for(&service.shared, &applicant).await {
+            let reason = match certificates::apply_for(&service.shared, &applicant).await {
                 Ok(file) => {
                     return certificates::write(&config.data_dir, NODE_FILE, file.text).await;
                 }
-                // `say` shows the text in the log and in `status`.
-                Err(reason) => service.say(format!(
-                    "this node is new, and asks for the certificate that it needs to join: {reason:#}. If no node of the \
-                     cluster is left, begin a new one on one machine: stop the node, raft-client secure init --data {}, start it",
+                Err(reason) => reason,
+            };
+            // Nodes that start together wait a few seconds for each other. Who followed this advice then would get two clusters.
+            failures += 1;
+            if failures == CERTIFY_PATIENCE {
+                advice = format!(
+                    ". If no node of the cluster is left, begin a new one on one machine: stop the node, raft-client secure init \
+                     --data {}, start it",
                     config.data_dir.display()
-                )),
+                );
             }
+            // `say` shows the text in the log and in `status`.
+            service.say(format!(
+                "this node is new, and asks for the certificate that it needs to join: {reason:#}{advice}"
+            ));
             sleep(CERTIFY_PAUSE).await;
         }
     };
