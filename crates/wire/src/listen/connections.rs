@@ -286,7 +286,7 @@ impl Port {
 
     /// The clock of this port, in milliseconds.
     fn now(&self) -> u64 {
-        // It does not begin at 0: that means "never", and `note_waiting` subtracts `IDLE_BETWEEN_REQUESTS`.
+        // It does not begin at 0: that means "never", and `note_idle_for` subtracts up to `IDLE_BETWEEN_REQUESTS`.
         let now = self.began.elapsed() + IDLE_BETWEEN_REQUESTS;
         u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
     }
@@ -593,9 +593,14 @@ impl Connection {
     /// The connection waits for a request: see [`IDLE_BETWEEN_REQUESTS`].
     fn note_waiting(&self) {
         if self.port.protocol == Protocol::Web {
-            let earlier = self.port.now() - IDLE_BETWEEN_REQUESTS.as_millis() as u64;
-            self.last_used.store(earlier, Relaxed);
+            self.note_idle_for(IDLE_BETWEEN_REQUESTS);
         }
+    }
+
+    /// The connection counts as if it had been idle for so long, which is at most [`IDLE_BETWEEN_REQUESTS`].
+    pub(super) fn note_idle_for(&self, time: Duration) {
+        let earlier = self.port.now() - time.as_millis() as u64;
+        self.last_used.store(earlier, Relaxed);
     }
 
     /// This connection uses so many bytes more.

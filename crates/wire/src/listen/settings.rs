@@ -43,6 +43,10 @@ pub const LINGERING: Duration = Duration::from_secs(2);
 /// connects again, while a slow transfer that is closed must begin anew. A transfer that stands still for longer is closed first.
 pub const IDLE_BETWEEN_REQUESTS: Duration = Duration::from_secs(10);
 
+/// A call that waits for its turn counts as idle for so long. So a full port closes it later than a connection without a request,
+/// and earlier than a running transfer, whose work would be lost.
+pub const IDLE_IN_QUEUE: Duration = IDLE_BETWEEN_REQUESTS.saturating_sub(Duration::from_secs(2));
+
 /// How long a newcomer waits until the connection that must make room is closed.
 pub const GIVING_WAY: Duration = Duration::from_secs(1);
 

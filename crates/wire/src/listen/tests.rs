@@ -509,15 +509,17 @@ async fn a_caller_with_all_turns_keeps_them_and_locks_out_only_its_own_address()
 }
 
 #[tokio::test]
-async fn a_call_that_waits_for_its_turn_does_not_count_as_idle() {
-    static NO_TURNS: Transfers = Transfers::new(0, Duration::from_secs(2), SOON);
-    let (waiting, idle) = neighbours(usize::MAX).await;
-    let call = Call::begin(waiting.connection.clone());
-    // The other one was used later, so it would outlive the call.
-    sleep(Duration::from_millis(5)).await;
-    idle.connection.note_use();
-    assert!(!NO_TURNS.wait_for_turn(&call).await);
-    let no_files = rustix::io::Errno::MFILE.into();
-    waiting.connection.port.handle_accept_error(&no_files);
-    assert!(idle.connection.is_lost() && !waiting.connection.is_lost());
+async fn a_full_port_closes_idle_connections_then_calls_that_wait_and_then_transfers() {
+    static ONE_TURN: Transfers = Transfers::new(1, Duration::from_secs(3), SOON);
+    let (port, from, to) = (Port::new("S3", Protocol::Web, few(3)), NOWHERE, NOWHERE);
+    let enter = async || port.enter(Ends { from, to }).await.unwrap();
+    let slots = [enter().await, enter().await, enter().await];
+    let [running, waiting, _] = slots.each_ref().map(|it| it.connection.clone());
+    let (running, waiting) = (Call::begin(running), Call::begin(waiting));
+    assert!(ONE_TURN.wait_for_turn(&running).await);
+    assert!(!ONE_TURN.wait_for_turn(&waiting).await);
+    for lost in [[false, false, true], [false, true, true]] {
+        port.handle_accept_error(&rustix::io::Errno::MFILE.into());
+        assert_eq!(slots.each_ref().map(|it| it.connection.is_lost()), lost);
+    }
 }

@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use super::connections::{Call, Reason, locked};
+use super::settings::IDLE_IN_QUEUE;
 
 /// How often a call that waits looks for a spare turn, and for a transfer that stands still.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
@@ -52,8 +53,7 @@ impl Transfers {
                 connection.port.report(connection, Reason::NoFreeTurn);
                 return false;
             }
-            // The connection is not idle, so it must not be the first to be closed when the port is full.
-            connection.note_use();
+            connection.note_idle_for(IDLE_IN_QUEUE);
             if let Some(turn) = self.take_spare_turn(call) {
                 self.begin(call, turn);
             } else if let Ok(Ok(turn)) = timeout(LOOK_PAUSE, &mut queued).await {
@@ -67,6 +67,7 @@ impl Transfers {
 
     fn begin(&self, call: &Arc<Call>, turn: SemaphorePermit<'static>) {
         let _ = call.turn.set(turn);
+        call.connection.note_use();
         let mut running = locked(&self.running);
         running.retain(|it| it.strong_count() > 0);
         running.push(Arc::downgrade(call));
