@@ -105,8 +105,7 @@ pub enum Task {
     /// Ask the log: a linearizable query, whose answer is [`Done::Answer`].
     Ask(Question),
     /// List the parts on the disk from the first to the second id, both included, in order, and no more than the third number:
-    /// [`Done::Disk`]. Only names that are synced count. If a folder cannot be read: [`Done::Failed`], since what is not in the list is
-    /// reported as lost.
+    /// [`Done::Disk`]. Only names that are synced count. What is not in the list is reported as lost.
     List(u64, u64, usize),
     /// Do these jobs in order: at least the first, and as many as there is time for. [`Done::Worked`].
     Work(Vec<Job>),
@@ -226,6 +225,8 @@ pub struct Keeper {
     undecided: BTreeSet<u64>,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
+    /// How many they were before the log was last asked about them.
+    arrived_before: usize,
     /// What the last full walk has seen, and what was seen since.
     last_shortage: Shortage,
     shortage: Shortage,
@@ -634,6 +635,7 @@ impl Keeper {
 
     /// Asks what may be deleted. The disk was read before, so a part that gets its name meanwhile is not taken for garbage.
     fn ask_what_may_be_deleted(&mut self, now: Duration) -> Task {
+        self.arrived_before = self.arrived.len();
         let room = RECORDS.saturating_sub(self.unrecorded.len());
         self.unrecorded.extend(self.arrived.iter().rev().take(room));
         if self.unrecorded.is_empty() {
@@ -784,8 +786,12 @@ impl Keeper {
     fn advance_walk(&mut self, now: Duration) -> Task {
         self.failed.clear();
         if self.page_from.is_none() {
-            // No walk is running.
-            return Task::Rest(self.pace.rest);
+            // No walk is running. Clients may write more parts during one rest than one question covers, so go on at once while that
+            // settles many. Parts whose tickets are still open are not settled, and must not keep the loop busy.
+            return match self.arrived.len() + RECORDS / 2 <= self.arrived_before {
+                true => Task::LookAround,
+                false => Task::Rest(self.pace.rest),
+            };
         }
         // Only the last page ends at `u64::MAX`.
         if self.page_to < u64::MAX {
@@ -842,6 +848,33 @@ mod tests {
         };
         let reported = [500, 400, 200, 150, 50, 40, 300].map(is_reported);
         assert_eq!(reported, [true, false, true, false, true, false, true]);
+    }
+
+    #[test]
+    fn the_keeper_does_not_rest_while_it_settles_many_new_parts() {
+        let recorded = Disposal {
+            part: Some(Part::default()),
+            ..Disposal::default()
+        };
+        for (disposal, left) in [(recorded, 0), (Disposal::default(), 5 * RECORDS)] {
+            let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+            keeper.page_from = None;
+            keeper.arrived = (1..=5 * RECORDS as u64).collect();
+            let mut done = Done::Nothing;
+            let rests = (0..100).any(|_| {
+                done = match keeper.next(Duration::ZERO, mem::replace(&mut done, Done::Nothing)) {
+                    Task::LookAround => Done::Around(Around::default()),
+                    Task::Ask(Question::MayDelete(asked)) => {
+                        let disposals = vec![disposal.clone(); asked.parts.len()];
+                        Done::Answer(Reply::Disposals(Disposals { disposals }))
+                    }
+                    Task::Send(_) => Done::Answer(Reply::Done(())),
+                    task => return matches!(task, Task::Rest(_)),
+                };
+                false
+            });
+            assert_eq!((rests, keeper.arrived.len()), (true, left));
+        }
     }
 
     #[test]
