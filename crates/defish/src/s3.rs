@@ -55,7 +55,7 @@ impl S3Route for Node {
         let not_implemented = || Err(s3_error!(NotImplemented, "there is nothing like that here"));
         if request.bucket.is_empty() {
             return match method {
-                Method::GET => self.list_buckets(&request).await,
+                Method::GET => request.list_in_turn(|| self.list_buckets(&request)).await,
                 _ => not_implemented(),
             };
         }
@@ -76,7 +76,7 @@ impl S3Route for Node {
             return settings::answer(setting, is_file.then_some(found));
         }
         match (method.as_str(), is_file) {
-            ("GET", false) => self.list_names(&request).await,
+            ("GET", false) => request.list_in_turn(|| self.list_names(&request)).await,
             ("HEAD", false) => Ok(with_header("x-amz-bucket-region", REGION)),
             ("DELETE", false) => {
                 self.index.append(Order::RemoveBucket(path)).await?;

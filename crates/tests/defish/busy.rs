@@ -16,6 +16,8 @@ const FILE: [u8; 2000] = [7; 2000];
 /// A single node with the file `photos/cat.jpg`, and a function that makes clients of it.
 fn started() -> (Files, impl Fn() -> Client) {
     descriptors::raise();
+    let advice = "these tests need more open files: raise `ulimit -Hn`";
+    assert!(descriptors::in_force() >= 2048, "{advice}");
     let files = Files::started(1);
     let here = files.file("here");
     std::fs::write(&here, FILE).unwrap();
@@ -83,6 +85,17 @@ fn transfers_wait_for_their_turn_and_take_that_of_a_client_that_has_vanished() {
     );
     let mut delete = put("/photos", names.as_bytes());
     (delete.method, delete.query) = ("POST", "delete=");
+    // A list of all these has 600 kB.
+    let mut writer = client();
+    for number in 0..200 {
+        let path = format!("/photos/{number}{}", "%21".repeat(1000));
+        files.cluster.block_on(writer.ask(put(&path, b""))).unwrap();
+    }
+    let list = |query| Request {
+        method: "GET",
+        query,
+        ..put("/photos", b"")
+    };
     let closed = || {
         let metrics = files.metrics(1);
         let count = metrics
@@ -91,7 +104,9 @@ fn transfers_wait_for_their_turn_and_take_that_of_a_client_that_has_vanished() {
         count.unwrap().1.parse::<usize>().unwrap()
     };
     let (lock, mut vanished) = (put("/photos/lock", b"small"), Vec::new());
-    for (request, waits) in [(lock, false), (get, true), (copy, true), (delete, true)] {
+    let at_once = [lock, list("encoding-type=url&max-keys=99")].map(|it| (it, false));
+    let in_turn = [get, copy, delete, list("encoding-type=url")].map(|it| (it, true));
+    for (request, waits) in at_once.into_iter().chain(in_turn) {
         // All turns are taken before each request.
         vanished.resize_with(TRANSFERS + closed(), stall);
         let closed_before = closed();

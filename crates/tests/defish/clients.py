@@ -270,6 +270,16 @@ def uploads():
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
     refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumSHA256="A" * 43 + "=")
     one.complete_multipart_upload(**whole, ChecksumSHA256=sum_of_sums)
+    # No checksum of all bytes can be computed from this part, so none is taken for right.
+    begun = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
+    whole["UploadId"] = upload["UploadId"] = begun["UploadId"]
+    one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
+    refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumCRC32="AAAAAA==")
+    # An empty last part has no range.
+    parts = [(1, large[: 5 * MIB]), (2, b"")]
+    parts = [{"PartNumber": n, "ETag": one.upload_part(**upload, PartNumber=n, Body=data)["ETag"]} for n, data in parts]
+    one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    assert "ContentRange" not in one.get_object(Bucket="one", Key="half", PartNumber=2)
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ContentType="multipart/mixed; boundary=a")["UploadId"]
     one.abort_multipart_upload(**upload)
     refused("NoSuchUpload", one.upload_part, **upload, PartNumber=1, Body=b"late")
@@ -323,6 +333,12 @@ def refusals():
     for checksum in ({"Content-MD5": base64.b64encode(hashlib.md5(meant).digest()).decode()}, {"x-amz-checksum-crc32": crc32(meant)}):
         assert send("POST", "/one?delete=", checksum, meant.replace(b">b<", b">c<")) == 400, checksum
         assert send("POST", "/one?delete=", checksum, meant) == 200, checksum
+    signed = AWSRequest("POST", sys.argv[1] + "/one?delete=", data=meant)
+    S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
+    for data, code in [(meant.replace(b">b<", b">c<"), b"IncompleteBody"), (b" " * 5 * MIB, b"MaxMessageLengthExceeded")]:
+        connection = http.client.HTTPConnection(urllib.parse.urlsplit(signed.url).netloc, timeout=DEADLINE_S)
+        connection.request("POST", "/one?delete=", data, dict(signed.headers))
+        assert code in connection.getresponse().read(), code
     # As from a client that has the bucket in the name of the host.
     assert send("GET", "/?list-type=2") == 400
     assert send("GET", "/?max-keys=1") == 200

@@ -86,7 +86,8 @@ impl Node {
             let part = number.checked_sub(1).and_then(|it| reading.parts.get(it));
             let missing = || s3_error!(InvalidPart, "the file has no part {number}");
             let (id, range) = part.ok_or_else(missing)?.clone();
-            (reading.range, is_partial) = (range, size > 0);
+            // The last part may be empty, and `Content-Range` cannot name an empty range.
+            (is_partial, reading.range) = (!range.is_empty(), range);
             // `parts_count` is 0 for a file from a single PUT, whose part 1 is the whole file.
             if parts_count > 0 {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());

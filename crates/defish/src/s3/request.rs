@@ -14,12 +14,16 @@ use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
 use super::access::{check_presigned, check_unambiguous};
+use super::storing::body_broke_off;
 
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;
 
 /// A larger request in XML counts as a transfer.
 const SMALL_XML_BYTES: u64 = 256 << 10;
+
+/// So does a larger list. A full page with names of usual length is smaller.
+const SMALL_LIST_BYTES: u64 = 512 << 10;
 
 /// How long a transfer waits for its turn. The libraries of AWS wait a minute for an answer.
 const TURN_WAIT: Duration = Duration::from_secs(30);
@@ -104,6 +108,22 @@ impl Request {
         }
     }
 
+    /// The answer of `list`. A large one stays in memory until the client has read it, so it needs a turn. It is not kept while the
+    /// request waits for that, but made again.
+    pub async fn list_in_turn<F: Future<Output = Response>>(
+        &self,
+        list: impl Fn() -> F,
+    ) -> Response {
+        let answer = list().await?;
+        let size = answer.output.size_hint().lower();
+        if size <= SMALL_LIST_BYTES {
+            return Ok(answer);
+        }
+        drop(answer);
+        self.wait_for_turn(size).await?;
+        list().await
+    }
+
     /// The whole body, for all requests but those that bring a file. It can be read more than once.
     pub async fn body(&mut self) -> S3Result<Bytes> {
         let size = self.http.input.size_hint().upper().unwrap_or(u64::MAX);
@@ -111,7 +131,10 @@ impl Request {
             self.wait_for_turn(size).await?;
         }
         let body = self.http.input.store_all_limited(XML_BYTES_MAX).await;
-        body.map_err(|error| s3_error!(MaxMessageLengthExceeded, "{error}"))
+        body.map_err(|error| match size > XML_BYTES_MAX as u64 {
+            true => s3_error!(MaxMessageLengthExceeded, "{error}: XML has at most 4 MiB"),
+            false => body_broke_off(error),
+        })
     }
 
     /// What the body says in XML.
