@@ -102,6 +102,14 @@ groups:
           summary: The file store {{ $labels.cluster }} misses a node, has damaged files, or has a disk that fails or is nearly full.
           description: Run `defish status`, which says what to do.
 
+      - alert: LeekyFileStoreOverloaded
+        expr: sum by (cluster, instance) (rate(defish_refused_total{reason=~"transfers|places|kept|descriptors"}[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The file store at {{ $labels.instance }} has too many clients, and turns some away.
+          description: Read the log of the node, which names the callers. Let them transfer fewer files at a time, or use more nodes.
+
       # The repair begins ten minutes after a node has gone.
       - alert: LeekyCopiesShort
         expr: max by (cluster) (defish_copies_short) > 0

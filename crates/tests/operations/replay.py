@@ -15,8 +15,8 @@ MONITORING = REPOSITORY / "docker" / "monitoring"
 CONFIGURATION = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
 STEP_SECONDS = int(CONFIGURATION["global"]["scrape_interval"].removesuffix("s"))
 
-#: How the names of the counters of writes begin.
-WRITES = ("leeky_raft_put_", "leeky_raft_entries_")
+#: How the names begin of the counters that grow while clients write.
+WRITES = ("leeky_raft_put_", "leeky_raft_entries_", "defish_refused_")
 
 
 def targets(network, has_files):

@@ -1,10 +1,13 @@
 """docker/monitoring and docker/MONITORING.md, against clusters of `scripts/cluster` that are well or in trouble."""
 
+import contextlib
 import copy
 import json
 import os
 import re
+import resource
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -293,6 +296,20 @@ def test_one_leader_after_the_other(cluster):
         cluster.lead_from(cluster.follower())
         phases.append(Phase(MINUTE, cluster.when_well()))
     expect_alarms(phases, "LeekyLeaderChangesOften")
+
+
+def test_a_file_store_with_too_many_connections(cluster):
+    well = cluster.up("--serve", "defish")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    with contextlib.ExitStack() as connections:
+        for _ in range(min(2100, files_max * 3 // 4)):
+            connections.enter_context(socket.create_connection((f"{cluster.network}.1", 6006), timeout=MINUTE))
+        cluster.when("a closed connection", lambda it: any(it.all("defish_refused_total")))
+    crowded = cluster.when_well()
+    expect_alarms([well, Phase(LONG, crowded, earlier=well.scrape)], "LeekyFileStoreOverloaded")
+    # It has happened once.
+    expect_alarms([well, Phase(LONG, crowded)])
 
 
 def test_a_file_that_lacks_a_copy(cluster):
