@@ -100,7 +100,7 @@ pub struct CommandLine {
     #[arg(default_value = ENDPOINTS_DEFAULT)]
     endpoints: String,
 
-    /// The time limit for the whole command: 5, 5s, 500ms. A WATCH has no limit while it waits for changes
+    /// The time limit for a request with all its retries: 5, 5s, 500ms. A WATCH has no limit while it waits for changes
     #[arg(long, global = true, value_name = "TIME", default_value = "5s")]
     #[arg(value_parser = duration)]
     timeout: Duration,
