@@ -92,11 +92,12 @@ fn started() -> (Files, String, Vec<u8>) {
 #[test]
 fn a_request_that_a_busy_node_refuses_is_sent_again() {
     let (files, here, bytes) = started();
-    let busy = proxy(&files, |it| (!it.starts_with("HEAD")).then_some(SLOW_DOWN));
+    let busy = proxy(&files, |_| Some(SLOW_DOWN));
     let plain = |words: &[&str]| run(&files, &busy, words, Stdio::null());
-    after_retries(1, plain(&["put", "--new", &here, "photos/whole"]));
-    assert!(after_retries(1, plain(&["get", "photos/whole", "-"])) == bytes);
-    after_retries(1, plain(&["delete", "photos/whole"]));
+    // The requests: whether there is such a bucket, a new bucket, and the file.
+    after_retries(3, plain(&["put", "--new", &here, "fresh/whole"]));
+    assert!(after_retries(1, plain(&["get", "fresh/whole", "-"])) == bytes);
+    after_retries(1, plain(&["delete", "fresh/whole"]));
 
     // Standard input is a file whose beginning was read, or a pipe. The requests: the beginning, two parts, and the end.
     let mut file = std::fs::File::open(&here).unwrap();
@@ -104,7 +105,7 @@ fn a_request_that_a_busy_node_refuses_is_sent_again() {
     let (pipe, mut writer) = io::pipe().unwrap();
     let rest = bytes[7..].to_vec();
     std::thread::spawn(move || writer.write_all(&rest));
-    for (name, input) in [("photos/a", Stdio::from(file)), ("photos/b", pipe.into())] {
+    for (name, input) in [("fresh/a", Stdio::from(file)), ("fresh/b", pipe.into())] {
         let put = ["put", "--part-size", "5", "-", name];
         after_retries(4, run(&files, &busy, &put, input));
         assert!(files.run(1, &["get", name, "-"]).stdout == bytes[7..]);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::body::HttpBody as _;
 use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
+use http_body_util::LengthLimitError;
 use percent_encoding::percent_decode_str;
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
@@ -131,8 +132,8 @@ impl Request {
             self.wait_for_turn(size).await?;
         }
         let body = self.http.input.store_all_limited(XML_BYTES_MAX).await;
-        body.map_err(|error| match size > XML_BYTES_MAX as u64 {
-            true => s3_error!(MaxMessageLengthExceeded, "{error}: XML has at most 4 MiB"),
+        body.map_err(|error| match error.is::<LengthLimitError>() {
+            true => s3_error!(MaxMessageLengthExceeded, "XML has at most 4 MiB"),
             false => body_broke_off(error),
         })
     }

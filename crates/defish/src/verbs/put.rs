@@ -18,7 +18,7 @@ use tokio::{fs::File, time::timeout};
 use wire::task::spawn_blocking;
 
 use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
-use super::retry::{retry, retry_idempotent};
+use super::retry::{Temporary, retry, retry_idempotent};
 use super::transfer::{Progress, ending_signals, standard_stream};
 use crate::locked;
 
@@ -149,7 +149,13 @@ impl Put {
 
 /// This comes first, so that no large body is sent in vain.
 async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
-    if s3.ask(Method::HEAD, bucket, "").await?.status() == StatusCode::NOT_FOUND {
+    let status = s3.ask(Method::HEAD, bucket, "").await?.status();
+    // The answer to HEAD has no message.
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        let sentence = "the node is busy, or the log does not answer. Nothing was changed: try again. raft-client status shows the nodes";
+        bail!(Temporary::Unavailable(sentence.to_owned()));
+    }
+    if status == StatusCode::NOT_FOUND {
         let made = expect(StatusCode::OK, s3.ask(Method::PUT, bucket, "").await?).await;
         made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
     }

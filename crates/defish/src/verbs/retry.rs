@@ -24,27 +24,63 @@ pub enum Temporary {
 /// Repeats a request while the node says that it has changed nothing. After any other failure, a second PUT or DELETE could
 /// replace or remove the file that somebody else has written meanwhile.
 pub async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    retry_while(|it| matches!(it, Temporary::Unavailable(_)), attempt).await
+    retry_while(
+        PAUSE_SECONDS,
+        |it| matches!(it, Temporary::Unavailable(_)),
+        attempt,
+    )
+    .await
 }
 
 /// Repeats a request that does no harm if it is carried out twice.
 pub async fn retry_idempotent<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    retry_while(|_| true, attempt).await
+    retry_while(PAUSE_SECONDS, |_| true, attempt).await
 }
 
 async fn retry_while<T>(
+    pause_seconds: [u64; 4],
     may_repeat: impl Fn(&Temporary) -> bool,
     attempt: impl AsyncFn() -> Result<T>,
 ) -> Result<T> {
-    for seconds in PAUSE_SECONDS {
-        match attempt().await {
-            Err(error) if error.downcast_ref().is_some_and(&may_repeat) => {
-                show_progress("");
-                output::complain(format_args!("trying again in {seconds} s: {error:#}"));
-                sleep(Duration::from_secs(seconds)).await;
-            }
+    // The error of an attempt that may have succeeded. That of a later attempt could say that nothing was changed.
+    let (mut pauses, mut doubt) = (pause_seconds.into_iter(), None);
+    loop {
+        let error = match attempt().await {
+            Err(error) if error.downcast_ref().is_some_and(&may_repeat) => error,
             result => return result,
+        };
+        let Some(seconds) = pauses.next() else {
+            return Err(doubt.unwrap_or(error));
+        };
+        show_progress("");
+        output::complain(format_args!("trying again in {seconds} s: {error:#}"));
+        if let Some(Temporary::InDoubt(_)) = error.downcast_ref() {
+            doubt.get_or_insert(error);
         }
+        sleep(Duration::from_secs(seconds)).await;
     }
-    attempt().await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_later_refusal_does_not_hide_that_an_attempt_may_have_succeeded() {
+        let attempts = Cell::new(0);
+        let failed = retry_while(
+            [0; 4],
+            |_| true,
+            async || -> Result<()> {
+                match attempts.replace(attempts.get() + 1) {
+                    1 => Err(Temporary::InDoubt("not known".into()).into()),
+                    _ => Err(Temporary::Unavailable("nothing changed".into()).into()),
+                }
+            },
+        );
+        let error = failed.await.map_err(|it| it.to_string());
+        assert_eq!((error, attempts.get()), (Err("not known".into()), 5));
+    }
 }
