@@ -50,8 +50,8 @@ async fn ask<T>(
     request.node_id = wire::id_bytes(shared.id.0);
     let mut addresses = signer_addresses(shared).await;
     let mut asked = BTreeSet::new();
-    // Those of nodes that have answered come first. Other new nodes cannot even be connected to, and must not hide the cause.
-    let mut failures = VecDeque::new();
+    // What nodes have answered says more than the failures of others, such as other new nodes.
+    let (mut answers, mut failures) = (Vec::new(), Vec::new());
     let mut first_denial = None;
     while let Some(address) = addresses.pop_front() {
         // Ask each address once, and only a limited number of them.
@@ -64,14 +64,14 @@ async fn ask<T>(
         let mut client = match opened.await {
             Ok(channel) => CertificatesClient::new(channel),
             Err(reason) => {
-                failures.push_back(reason);
+                failures.push(reason);
                 continue;
             }
         };
         match timeout(CERTIFY_DEADLINE, client.certify(request.clone())).await {
             Ok(Ok(reply)) => match accept(reply.get_ref()) {
                 Ok(accepted) => return Ok(accepted),
-                Err(error) => failures.push_front(format!("{address} is of no use: {error}")),
+                Err(error) => answers.push(format!("{address} is of no use: {error}")),
             },
             Ok(Err(status)) => {
                 let failure = format!("{address} says: {}", status_line(&status));
@@ -79,21 +79,23 @@ async fn ask<T>(
                 if detail.kind() == ErrorKind::Denied {
                     first_denial.get_or_insert(failure.clone());
                 }
-                failures.push_front(failure);
+                answers.push(failure);
                 // Only the leader can let a new node in, and the error may say where it is.
                 let leader = detail.leader.map(|it| it.address.parse::<SocketAddr>());
                 addresses.extend(leader.and_then(Result::ok));
             }
-            Err(_) => failures.push_front(format!("{address} does not answer in time")),
+            Err(_) => failures.push(format!("{address} does not answer in time")),
         }
     }
+    answers.append(&mut failures);
     anyhow::ensure!(
-        !failures.is_empty(),
+        !answers.is_empty(),
         "no other node is known here: Introducers names where to look"
     );
-    failures.truncate(FAILURES_SHOWN);
-    let failures = Vec::from(failures).join("; ");
-    Err(anyhow::Error::msg(first_denial.unwrap_or(failures)))
+    answers.truncate(FAILURES_SHOWN);
+    Err(anyhow::Error::msg(
+        first_denial.unwrap_or(answers.join("; ")),
+    ))
 }
 
 /// Where a node may be that signs certificates, with the likeliest first.
