@@ -788,7 +788,10 @@ impl Keeper {
         if self.page_from.is_none() {
             // No walk is running. Clients may write more parts during one rest than one question covers, so go on at once while that
             // settles many. Parts whose tickets are still open are not settled, and must not keep the loop busy.
-            return match self.arrived.len() + RECORDS / 2 <= self.arrived_before {
+            // A late copy that was offered counts as settled, although it stays in `arrived` until the log has recorded it.
+            let settled =
+                (self.arrived_before + self.report.takes.len()).saturating_sub(self.arrived.len());
+            return match settled >= RECORDS / 2 {
                 true => Task::LookAround,
                 false => Task::Rest(self.pace.rest),
             };
@@ -852,23 +855,40 @@ mod tests {
 
     #[test]
     fn the_keeper_does_not_rest_while_it_settles_many_new_parts() {
-        let recorded = Disposal {
-            part: Some(Part::default()),
+        let with = |may_delete, part| Disposal {
+            may_delete,
+            part,
             ..Disposal::default()
         };
-        for (disposal, left) in [(recorded, 0), (Disposal::default(), 5 * RECORDS)] {
+        let (recorded, late) = (
+            with(false, Some(Part::default())),
+            with(true, Some(Part::default())),
+        );
+        let open_ticket = with(false, None);
+        for (disposal, left) in [(&recorded, 0), (&late, 0), (&open_ticket, 5 * RECORDS)] {
             let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
             keeper.page_from = None;
             keeper.arrived = (1..=5 * RECORDS as u64).collect();
-            let mut done = Done::Nothing;
+            let (mut done, mut taken) = (Done::Nothing, BTreeSet::new());
             let rests = (0..100).any(|_| {
                 done = match keeper.next(Duration::ZERO, mem::replace(&mut done, Done::Nothing)) {
                     Task::LookAround => Done::Around(Around::default()),
                     Task::Ask(Question::MayDelete(asked)) => {
-                        let disposals = vec![disposal.clone(); asked.parts.len()];
+                        let of = |id| {
+                            if taken.contains(id) {
+                                &recorded
+                            } else {
+                                disposal
+                            }
+                        };
+                        let disposals = asked.parts.iter().map(of).cloned().collect();
                         Done::Answer(Reply::Disposals(Disposals { disposals }))
                     }
-                    Task::Send(_) => Done::Answer(Reply::Done(())),
+                    Task::Work(jobs) => Done::Worked(vec![true; jobs.len()]),
+                    Task::Send(report) => {
+                        taken.extend(report.takes.iter().map(|it| it.part));
+                        Done::Answer(Reply::Done(()))
+                    }
                     task => return matches!(task, Task::Rest(_)),
                 };
                 false
