@@ -10,8 +10,8 @@ use crate::index::{IndexClient, IndexResult};
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
     disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If no node is away, \
-    some have started without their folder `files`: stop them, mount their disks, and start them. If those disks are lost, \
-    `defish ls --damaged` names the files";
+    some have started without their folder `files`: stop them, mount their disks, and start them. If those disks are lost, run \
+    `defish leave` for their nodes. Meanwhile `defish ls --damaged` names the lost files: write them again, or delete them";
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
@@ -275,9 +275,14 @@ impl StoreHealth {
         self.is_leaving && self.copies == 0
     }
 
-    /// Whether it takes parts at all, and its disk is less than so many percent full.
+    /// Whether it takes parts at all.
+    pub fn stays_and_answers(&self) -> bool {
+        !self.is_away && !self.is_leaving
+    }
+
+    /// The same, and its disk is less than so many percent full.
     pub fn has_room(&self, percent: u64) -> bool {
-        !self.is_away && !self.is_leaving && self.disk_percent < percent
+        self.stays_and_answers() && self.disk_percent < percent
     }
 
     /// What a person should do about this store, which is one of `all`.
@@ -288,12 +293,19 @@ impl StoreHealth {
             1 => node.clone(),
             _ => format!("{:016x}", self.store),
         };
-        let advice = if self.is_away {
-            let others = all
-                .iter()
-                .filter(|it| !it.is_away && !it.is_leaving)
-                .count();
-            let first = if others < COPIES && self.copies > 0 {
+        let has_too_few_others = all.iter().filter(|it| it.stays_and_answers()).count() < COPIES;
+        if self.is_leaving && !self.is_away && has_too_few_others {
+            return Some(format!(
+                "{node} leaves, and fewer than {COPIES} other nodes answer: `defish leave {word} --undo` lets it hold copies again"
+            ));
+        }
+        let advice = if self.is_away && self.is_leaving {
+            format!(
+                "{node} does not answer, and other nodes take over its copies. If their number does not fall: start it, or see \
+                 `defish ls --damaged`"
+            )
+        } else if self.is_away {
+            let first = if has_too_few_others && self.copies > 0 {
                 "add a node, then "
             } else {
                 ""

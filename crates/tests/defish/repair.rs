@@ -1,16 +1,17 @@
 //! Where copies go, how fast they are made anew, and what `defish status` says meanwhile.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use defish_core::keeper::pause_beside_clients;
+use defish_core::model::{Going, Order, StoreGoes};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::cluster::Process;
-use crate::files::{Files, SOON, have_copies, stores};
+use crate::files::{Files, SOON, have_copies, order, stores};
 
 /// A process that ends when this is dropped, also if the test fails.
 struct Running(Child);
@@ -231,6 +232,16 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
         "{unread:?}"
     );
 
+    // The file counts as lost only while the operator says that the node is gone for good.
+    let lost = || files.says(2, &["ls", "--damaged"]);
+    assert_eq!(lost(), "");
+    let _leave = Running(files.command(2, &["leave", "n1"]).spawn().unwrap());
+    let is_named = |_: &_| (lost() == "photos/cat.jpg\n").then_some(());
+    files.cluster.eventually("it is named", SOON, is_named);
+    let status = files.says(2, &["status"]);
+    assert!(!status.contains("defish leave n1"), "{status}");
+    files.says(2, &["leave", "n1", "--undo"]);
+
     let introducer = files.cluster.node(2).ip.to_string();
     files.cluster.set_for(1, "LEEKY_INTRODUCER", "false");
     files.cluster.set_for(1, "LEEKY_INTRODUCERS", &introducer);
@@ -363,4 +374,42 @@ fn a_store_outlives_a_lack_of_file_descriptors() {
     assert!(files.cluster.runs(1, process));
     prlimit(pid, Resource::Nofile, limit).unwrap();
     files.says(1, &["put", &here, "photos/cat.jpg"]);
+}
+
+#[test]
+fn the_operator_hears_what_to_do_when_a_node_dies_while_another_one_leaves() {
+    let mut files = Files::started(4);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.cluster.kill(4);
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies, and n4 is missed", 2 * SOON, |it| {
+            have_copies(it, 3).ok()?;
+            let status = String::from_utf8(files.run(1, &["status"]).stdout).unwrap();
+            status.contains("n4 does not answer").then_some(())
+        });
+    // As if the leave had begun before node 4 died.
+    let mut all = stores(&files.cluster).unwrap().into_iter();
+    let store = all.find(|it| it.node == "n3").unwrap().id;
+    let going = Going::Leaves.into();
+    order(
+        &files.cluster,
+        0,
+        Order::StoreGoes(StoreGoes { store, going }),
+    );
+    let status = files.says(1, &["status"]);
+    assert!(status.contains("`defish leave n3 --undo`"), "{status}");
+
+    let mut leave = files.command(1, &["leave", "n3"]);
+    let mut leave = Running(leave.stderr(Stdio::piped()).spawn().unwrap());
+    let lines = BufReader::new(leave.0.stderr.take().unwrap()).lines();
+    let said = std::thread::spawn(|| Vec::from_iter(lines.take(2).map(Result::unwrap)).concat());
+    let has_spoken = |_: &_| said.is_finished().then_some(());
+    files
+        .cluster
+        .eventually("it says why it waits", SOON, has_spoken);
+    let said = said.join().unwrap();
+    assert!(said.contains("n4 does not answer. The copies"), "{said}");
 }

@@ -8,6 +8,7 @@ use defish_core::limits::RECORDS;
 use defish_core::model::{Buckets, List, Listed, Listing, Part, Question};
 
 use super::{printable, remote::bare_name};
+use crate::health::Health;
 use crate::index::{IndexClient, part_ids};
 
 /// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
@@ -96,10 +97,12 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     print_files_with(index, |part| store_ids.iter().any(|it| part.is_on(*it))).await
 }
 
-/// `defish ls --damaged`: prints the files with a part that is damaged, or whose holders are all off the list of stores.
+/// `defish ls --damaged`: prints the files with a part that is damaged, or whose holders are all gone for good: off the list of
+/// stores, or away and told to leave. Such a store stays on the list until these files are deleted or written again.
 pub async fn print_damaged(index: &IndexClient) -> Result<()> {
-    let stores = index.stores().await?;
-    let has_holder = |part: &Part| stores.iter().any(|it| part.is_on(it.id));
+    let mut stores = Health::query(index).await?.stores;
+    stores.retain(|it| !(it.is_away && it.is_leaving));
+    let has_holder = |part: &Part| stores.iter().any(|it| part.is_on(it.store));
     print_files_with(index, |part| part.damaged || !has_holder(part)).await
 }
 

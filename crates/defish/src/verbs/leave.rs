@@ -20,7 +20,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let stores = Health::query(index).await?.stores;
-    let (store, held_copies) = find_store(&stores, node).map(|it| (it.store, it.copies))?;
+    let found = find_store(&stores, node)?;
+    let (store, held_copies) = (found.store, found.copies);
     // Builds the Raft command that sets the status of the store.
     let set_status = |going: Going| {
         let going = going.into();
@@ -30,11 +31,13 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         index.append(set_status(Going::Stays)).await?;
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
-    let can_take_over = |it: &&StoreHealth| it.store != store && !it.is_leaving && !it.is_away;
+    let can_take_over = |it: &&StoreHealth| it.store != store && it.stays_and_answers();
     ensure!(
-        held_copies == 0 || stores.iter().filter(can_take_over).count() >= COPIES,
-        "{node} holds {}, and each file needs {COPIES} other stores: add a node first. Nothing was changed. Without {node}, each of its \
-         files has a copy less",
+        found.is_leaving
+            || held_copies == 0
+            || stores.iter().filter(can_take_over).count() >= COPIES,
+        "{node} holds {}, and each file needs {COPIES} other stores: add a node first, or start those that are away. Nothing was \
+         changed. Without {node}, each of its files has a copy less",
         copies(held_copies)
     );
     index.append(set_status(Going::Leaves)).await?;
@@ -53,7 +56,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Some(it) if it.copies > 0 => {
                 for obstacle in obstacles(&health).filter(|it| told.insert(it.clone())) {
                     show_progress("");
-                    output::complain(format_args!("this may wait for ever: {obstacle}"));
+                    output::complain(obstacle);
                 }
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
@@ -69,7 +72,11 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     if is_away {
         let forgotten = index.append(set_status(Going::Forgotten)).await;
         forgotten.map_err(still_leaving)?;
-        return Ok(writeln!(stdout(), "{node} is off the list of stores")?);
+        let warning = "If it starts again, it joins again and takes files";
+        return Ok(writeln!(
+            stdout(),
+            "{node} is off the list of stores. {warning}"
+        )?);
     }
     // "The log" is the Raft cluster: the node is still a member of that.
     writeln!(
@@ -80,7 +87,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     Ok(())
 }
 
-/// Why other stores may be unable to take over the copies of one that leaves.
+/// Why other stores may be unable to take over the copies of one that leaves, or may do it late.
 fn obstacles(health: &Health) -> impl Iterator<Item = String> {
     let has_room = |it: &&StoreHealth| it.has_room(FULL_FOR_REPAIR);
     let no_room = (health.stores.iter().filter(has_room).count() < COPIES).then(|| {
@@ -89,7 +96,15 @@ fn obstacles(health: &Health) -> impl Iterator<Item = String> {
         )
     });
     let no_source = |it: &&String| [UNREADABLE, DAMAGED].contains(&it.as_str());
-    health.look.iter().filter(no_source).cloned().chain(no_room)
+    let lasting = health.look.iter().filter(no_source).cloned().chain(no_room);
+    let lasting = lasting.map(|it| format!("this may wait for ever: {it}"));
+    let awaited = health
+        .stores
+        .iter()
+        .filter(|it| it.is_away && !it.is_leaving);
+    lasting.chain(awaited.map(|StoreHealth { node, .. }| {
+        format!("{node} does not answer. The copies that should go there wait until it is back, or until its repair begins")
+    }))
 }
 
 /// The one store that is called so: by the name of its node, or by its id.

@@ -39,6 +39,7 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
         // `is_away`: unreachable. `is_leaving`: being drained. `has_left`: drained completely.
         let state = match store.is_away {
             true if store.has_left() => ", has left: defish leave takes it off this list",
+            true if store.is_leaving => ", does not answer, and leaves",
             true => ", does not answer",
             false if store.has_left() => ", has left: it can be stopped",
             false if store.is_leaving => ", leaves",
