@@ -9,9 +9,10 @@ use crate::index::{IndexClient, IndexResult};
 
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
-    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If no node is away, \
-    some have started without their folder `files`: stop them, mount their disks, and start them. If those disks are lost, run \
-    `defish leave` for their nodes. Meanwhile `defish ls --damaged` names the lost files: write them again, or delete them";
+    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away \
+    and their disks are lost, run `defish leave` for each of these nodes. If no node is away, some have started without their folder \
+    `files`: stop them, mount their disks, and start them. If the disks are lost, `defish ls --damaged` names the files: write them \
+    again. Before you delete one, see \"Damaged files\" in the guide of DeFiSh";
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
@@ -295,14 +296,24 @@ impl StoreHealth {
         };
         let has_too_few_others = all.iter().filter(|it| it.stays_and_answers()).count() < COPIES;
         if self.is_leaving && !self.is_away && has_too_few_others {
+            let state = if self.has_left() {
+                "has left"
+            } else {
+                "leaves"
+            };
             return Some(format!(
-                "{node} leaves, and fewer than {COPIES} other nodes answer: `defish leave {word} --undo` lets it hold copies again"
+                "{node} {state}, and fewer than {COPIES} other nodes answer. If that lasts, `defish leave {word} --undo` lets it hold \
+                 copies again"
             ));
         }
-        let advice = if self.is_away && self.is_leaving {
+        let advice = if self.is_away && self.is_leaving && has_too_few_others {
             format!(
-                "{node} does not answer, and other nodes take over its copies. If their number does not fall: start it, or see \
-                 `defish ls --damaged`"
+                "{node} does not answer, and too few nodes are there to take over its copies: start those that are away, or add one"
+            )
+        } else if self.is_away && self.is_leaving {
+            format!(
+                "{node} does not answer, and other nodes take over its copies. If their number does not fall, their other holders may \
+                 be away, too"
             )
         } else if self.is_away {
             let first = if has_too_few_others && self.copies > 0 {

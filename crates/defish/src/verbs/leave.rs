@@ -103,7 +103,10 @@ fn obstacles(health: &Health) -> impl Iterator<Item = String> {
         .iter()
         .filter(|it| it.is_away && !it.is_leaving);
     lasting.chain(awaited.map(|StoreHealth { node, .. }| {
-        format!("{node} does not answer. The copies that should go there wait until it is back, or until its repair begins")
+        format!(
+            "{node} does not answer. The copies that should go there wait until it is back, or until its repair begins. If it is gone \
+             for good, run `defish leave` for it now. You can end this command with Ctrl-C: the leave goes on"
+        )
     }))
 }
 
