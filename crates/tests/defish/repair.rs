@@ -7,11 +7,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use defish_core::keeper::pause_beside_clients;
-use defish_core::model::{Going, Order, StoreGoes};
+use defish_core::model::{self, Going, Holder, Order, PutFile, Question, Reply, StoreGoes};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::cluster::Process;
-use crate::files::{Files, SOON, have_copies, order, stores};
+use crate::files::{Files, SOON, ask, have_copies, order, stores};
 
 /// A process that ends when this is dropped, also if the test fails.
 struct Running(Child);
@@ -232,16 +232,6 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
         "{unread:?}"
     );
 
-    // The file counts as lost only while the operator says that the node is gone for good.
-    let lost = || files.says(2, &["ls", "--damaged"]);
-    assert_eq!(lost(), "");
-    let _leave = Running(files.command(2, &["leave", "n1"]).spawn().unwrap());
-    let is_named = |_: &_| (lost() == "photos/cat.jpg\n").then_some(());
-    files.cluster.eventually("it is named", SOON, is_named);
-    let status = files.says(2, &["status"]);
-    assert!(!status.contains("defish leave n1"), "{status}");
-    files.says(2, &["leave", "n1", "--undo"]);
-
     let introducer = files.cluster.node(2).ip.to_string();
     files.cluster.set_for(1, "LEEKY_INTRODUCER", "false");
     files.cluster.set_for(1, "LEEKY_INTRODUCERS", &introducer);
@@ -412,4 +402,54 @@ fn the_operator_hears_what_to_do_when_a_node_dies_while_another_one_leaves() {
         .eventually("it says why it waits", SOON, has_spoken);
     let said = said.join().unwrap();
     assert!(said.contains("n4 does not answer. The copies"), "{said}");
+}
+
+#[test]
+fn a_file_counts_as_lost_when_all_its_holders_are_dead_and_told_to_leave() {
+    let mut files = Files::started(5);
+    files.says(1, &["put", "/dev/null", "photos/empty"]);
+    let mut all = stores(&files.cluster).unwrap();
+    all.sort_by_key(|it| it.node.clone());
+    let holder = |it: &model::Store| Holder {
+        store: it.id,
+        start: it.start,
+    };
+    [4, 5].into_iter().for_each(|node| files.cluster.kill(node));
+    let status = || String::from_utf8(files.run(1, &["status"]).stdout).unwrap();
+    let are_missed = |_: &_| (status().matches("does not answer:").count() == 2).then_some(());
+    files
+        .cluster
+        .eventually("both are missed", SOON, are_missed);
+
+    // The log hears that the two dead nodes have a file.
+    let Ok(Reply::Buckets(known)) = ask(&files.cluster, &Question::Buckets(())) else {
+        panic!("no bucket")
+    };
+    let mut put = PutFile::default();
+    (put.file.size, put.checksums) = (5000, vec![7]);
+    put.path = model::Path::new("photos", known.buckets["photos"].created, "cat.jpg");
+    put.holders = all[3..].iter().map(holder).collect();
+    let ticket = order(&files.cluster, 0, Order::OpenTickets(holder(&all[0])));
+    order(
+        &files.cluster,
+        ticket.try_into().unwrap(),
+        Order::PutFile(put),
+    );
+
+    let leaves = [("n4", ""), ("n5", "photos/cat.jpg\n")].map(|(node, lost)| {
+        let leave = Running(files.command(1, &["leave", node]).spawn().unwrap());
+        let row = format!("{node} does not answer, and other nodes take over");
+        files
+            .cluster
+            .eventually(&row, SOON, |_| status().contains(&row).then_some(()));
+        assert_eq!(files.says(1, &["ls", "--damaged"]), lost);
+        leave
+    });
+    files.says(1, &["delete", "photos/cat.jpg"]);
+    for mut leave in leaves {
+        let ended = files
+            .cluster
+            .eventually("it has left", SOON, |_| leave.0.try_wait().unwrap());
+        assert!(ended.success());
+    }
 }

@@ -99,7 +99,8 @@ impl Put {
         }))
     }
 
-    /// Sends the present part of `source` and all that follow it, and then makes a file of them. `upload` is the parameter that names the upload.
+    /// Sends the present part of `source` and all that follow it, and then makes a file of them. `upload` is the parameter that
+    /// names the upload.
     async fn send_parts(
         &self,
         s3: &Remote,
