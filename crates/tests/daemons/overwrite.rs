@@ -49,7 +49,7 @@ const SAMPLE: Duration = Duration::from_millis(50);
 /// The transfer is cut when so much of it has arrived.
 const SOME_BYTES: u64 = 4 * MIB;
 
-/// A transfer that was over before it could be cut is tried again, so often.
+/// A transfer that was over before it could be cut, or during which the leader changed, is tried again, so often.
 const CUTS: usize = 5;
 
 #[test]
@@ -144,7 +144,11 @@ fn overwrite(cluster: &mut Cluster, leader: usize) {
     loses_its_disk_and_comes_back(cluster, victim, leader);
     await_written(cluster, &writers, TOTAL_BYTES);
     let all: Vec<usize> = cluster.numbers().collect();
-    let index = cluster.status(leader).unwrap().commit_index;
+    // Another node may lead by now.
+    let committed = all
+        .iter()
+        .map(|node| cluster.status(*node).unwrap().commit_index);
+    let index = committed.max().unwrap();
     cluster.wait_for_applied(&all, index, PATIENCE);
     for node in all {
         for write in PLAN.last() {
@@ -158,7 +162,11 @@ fn overwrite(cluster: &mut Cluster, leader: usize) {
 /// Empties the disk of node `victim`, which comes back by the leader's snapshot. In the middle of the
 /// transfer its `raft` is killed; the next one goes on where that was.
 fn loses_its_disk_and_comes_back(cluster: &mut Cluster, victim: usize, leader: usize) {
+    let term = |cluster: &Cluster| {
+        cluster.eventually("a status", PATIENCE, |it| Some(it.status(leader)?.term))
+    };
     for _ in 0..CUTS {
+        let first_term = term(cluster);
         cluster.kill(victim);
         let data = cluster.node(victim).data.clone();
         fs::remove_dir_all(&data).unwrap();
@@ -174,6 +182,10 @@ fn loses_its_disk_and_comes_back(cluster: &mut Cluster, victim: usize, leader: u
             fetching(&cluster.log(victim, Process::Raft)[cut..])
         });
         println!("a transfer of {bytes} bytes was cut, and went on from byte {from}");
+        // A leader whose disk is slow hands over. The next one has a snapshot of its own, which is fetched from its beginning.
+        if term(cluster) != first_term {
+            continue;
+        }
         // What has arrived is gone on with from the last whole chunk.
         assert!(from >= SOME_BYTES - MIB, "it began again");
         let index = cluster.status(leader).unwrap().commit_index;
@@ -182,7 +194,7 @@ fn loses_its_disk_and_comes_back(cluster: &mut Cluster, victim: usize, leader: u
         assert!(log[cut..].contains("received from"), "{log}");
         return;
     }
-    panic!("{CUTS} transfers were over before they could be cut");
+    panic!("{CUTS} transfers were over before they could be cut, or had two leaders");
 }
 
 /// Kills the node's `raft` when it has fetched a part of the snapshot, but not all of it.
