@@ -225,7 +225,7 @@ pub struct Keeper {
     undecided: BTreeSet<u64>,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
-    /// How many they were before the log was last asked about them.
+    /// The length of `arrived` when the keeper last asked the log about these parts.
     arrived_before: usize,
     /// What the last full walk has seen, and what was seen since.
     last_shortage: Shortage,
@@ -786,9 +786,9 @@ impl Keeper {
     fn advance_walk(&mut self, now: Duration) -> Task {
         self.failed.clear();
         if self.page_from.is_none() {
-            // No walk is running. Clients may write more parts during one rest than one question covers, so go on at once while that
-            // settles many. Parts whose tickets are still open are not settled, and must not keep the loop busy.
-            // A late copy that was offered counts as settled, although it stays in `arrived` until the log has recorded it.
+            // No walk is running. One question covers only `RECORDS` new parts, and clients may write more during one rest. So the
+            // keeper skips the rest if this round has *settled* many: it has taken them out of `arrived`, or has offered their copies
+            // to the log. Parts with open tickets are not settled, so they cannot keep the keeper busy.
             let settled =
                 (self.arrived_before + self.report.takes.len()).saturating_sub(self.arrived.len());
             return match settled >= RECORDS / 2 {

@@ -23,7 +23,7 @@ const XML_BYTES_MAX: usize = 4 << 20;
 /// A larger request in XML counts as a transfer.
 const SMALL_XML_BYTES: u64 = 256 << 10;
 
-/// So does a larger list. A full page with names of usual length is smaller.
+/// A larger answer to a list counts as a transfer. A full page with names of usual length is smaller.
 const SMALL_LIST_BYTES: u64 = 512 << 10;
 
 /// How long a transfer waits for its turn. The libraries of AWS wait a minute for an answer.
@@ -109,8 +109,8 @@ impl Request {
         }
     }
 
-    /// The answer of `list`. A large one stays in memory until the client has read it, so it needs a turn. It is not kept while the
-    /// request waits for that, but made again.
+    /// The answer of `list`. A large one stays in memory until the client has read it, so it counts as a transfer. This function
+    /// drops it, waits for a turn, and calls `list` again: otherwise all requests in the queue would hold their answers.
     pub async fn list_in_turn<F: Future<Output = Response>>(
         &self,
         list: impl Fn() -> F,

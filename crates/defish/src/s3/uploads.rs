@@ -159,7 +159,7 @@ fn whole_checksum(request: &Request, file: &File, parts: &[UploadPart]) -> S3Res
     let all = computed.iter().chain(&of_sums);
     let accepted =
         Vec::from_iter(all.flat_map(|it| [it, it.split('-').next().unwrap_or_default()]));
-    // Parts without a checksum leave nothing to compare. Parts whose checksums cannot be combined must not pass for verified.
+    // If a part has no checksum, the client's checksum is ignored. If all have one and they cannot be combined, it is refused.
     let can_verify = !parts.is_empty() && parts.iter().all(|it| !it.checksum.is_empty());
     for name in CHECKSUM_NAMES.into_iter().filter(|_| can_verify) {
         let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));

@@ -148,7 +148,7 @@ impl Put {
     }
 }
 
-/// This comes first, so that no large body is sent in vain.
+/// Makes the bucket if it is missing. `put` calls this before it sends the file, so that it sends no large body in vain.
 async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     let status = s3.ask(Method::HEAD, bucket, "").await?.status();
     // The answer to HEAD has no message.
@@ -181,9 +181,9 @@ struct Source {
     left: Option<u64>,
     /// The present part, counted from the first byte that is sent.
     part: Range<u64>,
-    /// Where it ends in the file. Standard input may be a file of which somebody has read the beginning.
+    /// The offset in the file at which `part` ends. It is above `part.end` if somebody has read the beginning of standard input.
     position: u64,
-    /// Its bytes, if they come from a pipe.
+    /// The bytes of `part`, if they come from a pipe.
     piped: Bytes,
     /// It is certain that no further part has bytes.
     has_ended: bool,

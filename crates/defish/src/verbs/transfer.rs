@@ -32,7 +32,7 @@ pub fn show_progress(line: &str) {
 pub struct Progress {
     /// 0: nobody knows how many bytes will come.
     all: u64,
-    /// It goes back when a part is sent again.
+    /// The bytes that were transferred. `put` lowers this when it sends a part again.
     pub done: u64,
     begun: Instant,
     /// The second, since the beginning, in which it last showed something; 0: never.

@@ -50,7 +50,7 @@ async fn ask<T>(
     request.node_id = wire::id_bytes(shared.id.0);
     let mut addresses = signer_addresses(shared).await;
     let mut asked = BTreeSet::new();
-    // What nodes have answered says more than the failures of others, such as other new nodes.
+    // The error shows `answers` first. They say more than `failures` to reach a node, which may just be another new one.
     let (mut answers, mut failures) = (Vec::new(), Vec::new());
     let mut first_denial = None;
     while let Some(address) = addresses.pop_front() {

@@ -46,7 +46,8 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
                 }
                 Err(reason) => reason,
             };
-            // Nodes that start together wait a few seconds for each other. Who followed this advice then would get two clusters.
+            // The advice comes late, because nodes that start together wait a few seconds for each other. An operator who followed it
+            // during that time would get two clusters.
             failures += 1;
             if failures == CERTIFY_PATIENCE {
                 advice = format!(
