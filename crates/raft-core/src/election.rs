@@ -584,7 +584,7 @@ impl Raft {
         if request.term > self.term() {
             // The text is logged only if this node leads. A leader gets here only in a leadership transfer that it began
             // itself.
-            self.enter_term(request.term, "leadership handed over");
+            self.enter_term(request.term, Event::HANDED_OVER);
         }
         if refusal.is_none() {
             match self.hard_state().voted_for {

@@ -512,6 +512,11 @@ pub enum Event {
     CannotServe { trouble: Trouble, successor: NodeId },
 }
 
+impl Event {
+    /// The reason of [`Event::SteppedDown`] at the end of a leadership transfer.
+    pub const HANDED_OVER: &str = "leadership handed over";
+}
+
 /// The role of a node, for status and tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RoleName {

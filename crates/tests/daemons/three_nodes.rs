@@ -93,6 +93,9 @@ fn sigterm_hands_leadership_over_before_the_daemon_ends() {
     // The successor led before the old leader was gone: no election timeout passed.
     let successor = cluster.wait_for_leader(&others, None, Duration::from_millis(500));
     cluster.put(successor, "PUT handed over").unwrap();
+    let log = cluster.log(leader, Process::Raft);
+    let line = log.lines().rfind(|it| it.contains("stepping down"));
+    assert!(line.is_some_and(|it| it.contains("INFO")), "{log}");
     assert!(
         !cluster
             .log(others[0], Process::Raft)

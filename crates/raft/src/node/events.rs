@@ -35,6 +35,10 @@ pub fn log(shared: &DaemonState, event: &Event) {
     match event {
         // This raises the alarm, or clears it (`None`). The alarm writes its own log line.
         Event::DiskHealth { sick } => shared.alarm("disk-sick", sick.then_some(sentence)),
+        // This is part of each orderly stop. If the leader is unwell, another line warns of that.
+        Event::SteppedDown { reason, .. } if *reason == Event::HANDED_OVER => {
+            say!(info, name, "{sentence}")
+        }
         Event::SteppedDown { .. }
         | Event::CannotServe { .. }
         | Event::ConfigurationFull { .. }
