@@ -654,6 +654,8 @@ messages! {
         more: bool = [bool, tag = "3"],
         /// The last one in the order of bytes, a name or a common prefix: ask for the next page with it as `after`.
         last: String = [string, tag = "4"],
+        /// Not 0: the page ends with this complete upload of the name `last`, which is not listed. Go on with it as `after_upload`.
+        skipped_upload: u64 = [uint64, tag = "5"],
     }
 
     /// A file or an upload in a list.

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use prost::Message;
 use state_machine_sdk::stored::Keys;
 
-use crate::limits::{PAGE_BYTES, PARTS, RECORDS, check_most};
+use crate::limits::{PAGE_BYTES, PARTS, RECORDS, SKIPPED_UPLOADS, check_most};
 use crate::model::{
     self, Buckets, Disposal, Disposals, File, Found, Ids, Index, IndexResult, List, ListParts,
     Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Question, Reply, Stores, Upload,
@@ -106,7 +106,7 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
     let (prefix, name_begins) = (key_of(&list.prefix), key_of("").len());
     let most = RECORDS.min(list.most as usize);
     let (mut page, mut from) = (Listing::default(), page_start(list, key_of));
-    let mut completed = 0;
+    let (mut skipped, mut skipped_in_folders) = (0, 0);
     while most > 0
         && let Some(key) = keys.next(from.as_ref().map(Vec::as_slice))
         && key.starts_with(&prefix)
@@ -116,9 +116,17 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
         let file = listed_file(keys, key)?;
         let name = text(&key[name_begins..key.len() - suffix_bytes]);
         let common = common_prefix(list, &name);
-        // A common prefix may have very many completed uploads. After `RECORDS` of them it is listed, without a search for an open one.
-        if file.is_none() && (common.is_none() || completed < RECORDS) {
-            completed += usize::from(common.is_some());
+        if file.is_none() && common.is_none() {
+            skipped += 1;
+            if skipped < SKIPPED_UPLOADS {
+                continue;
+            }
+            (page.more, page.last, page.skipped_upload) = (true, name, records::number(key));
+            break;
+        }
+        // A page cannot end within a common prefix. So after `RECORDS` completed uploads it is listed, without a search for an open one.
+        if file.is_none() && skipped_in_folders < RECORDS {
+            skipped_in_folders += 1;
             continue;
         }
         if page.files.len() + page.prefixes.len() == most {

@@ -11,7 +11,7 @@ use state_machine_sdk::{Entry, Outcome, StorageError};
 
 use super::world::*;
 use crate::Defish;
-use crate::limits::{KEY_BYTES, METADATA_BYTES, RECORDS};
+use crate::limits::{KEY_BYTES, METADATA_BYTES, RECORDS, SKIPPED_UPLOADS};
 use crate::model::*;
 
 #[test]
@@ -262,6 +262,36 @@ fn a_list_reads_a_limited_number_of_complete_uploads_in_folders() {
     assert_eq!(upload_and_list(&mut world, 0..3), (vec![], 4));
     let listed = upload_and_list(&mut world, 3..RECORDS + 10);
     assert_eq!(listed, (vec!["a/".to_owned()], RECORDS + 2));
+}
+
+#[test]
+fn a_page_ends_among_many_complete_uploads_and_the_next_one_goes_on() {
+    let mut world = World::new(2, 1);
+    let (path, open) = (world.path("a"), [1, SKIPPED_UPLOADS as u64 + 5]);
+    for id in 1..=open[1] {
+        let of = UploadOf {
+            path: path.clone(),
+            upload: id,
+        };
+        let mut upload = Upload::default();
+        (upload.file.id, upload.done) = (id, (!open.contains(&id)).then(Named::default));
+        let key = crate::records::upload(&of);
+        world.state.put(&key, &upload.encode_to_vec()).unwrap();
+    }
+    let page_after = |after: &str, after_upload| {
+        let question = List {
+            uploads: true,
+            after_upload,
+            ..list("", "", after, 9)
+        };
+        let page = Listing::try_from(world.ask(Question::List(question))).ok();
+        page.map(|it| (Vec::from_iter(it.files.iter().map(|it| it.file.id)), it))
+            .unwrap()
+    };
+    let (ids, first) = page_after("", 0);
+    assert_eq!((ids, first.more), (vec![open[0]], true));
+    let (ids, second) = page_after(&first.last, first.skipped_upload);
+    assert_eq!((ids, second.more), (vec![open[1]], false));
 }
 
 /// A node that has lost everything comes back as another one, at the address that it had.

@@ -237,6 +237,7 @@ fn add_paging(xml: &mut Xml, request: &Request, page: &Listing, marker: &str) {
     let last_item = page.files.last().filter(|it| it.key == page.last);
     // Listings of uploads and of versions have a second marker. "null" is S3's version id of a file without versions.
     match last_item {
+        _ if page.skipped_upload != 0 => xml.add("NextUploadIdMarker", page.skipped_upload),
         Some(last) if request.has("uploads") => xml.add("NextUploadIdMarker", last.file.id),
         _ if request.has("versions") => xml.add("NextVersionIdMarker", "null"),
         _ => {}
