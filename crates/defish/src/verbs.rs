@@ -1,5 +1,7 @@
 //! The command line. Files go through S3, as any client sends them; the rest is asked of the index.
 
+mod delete;
+mod get;
 mod held;
 mod keys;
 mod leave;
@@ -160,8 +162,8 @@ pub fn run(verb: Verb) -> Result<()> {
 async fn perform(verb: Verb) -> Result<()> {
     match verb {
         Verb::Put(put) => put.run().await,
-        Verb::Get { remote, local, s3 } => transfer::get(&s3.open()?, &remote, &local).await,
-        Verb::Delete { remote, s3 } => transfer::delete(&s3.open()?, &remote).await,
+        Verb::Get { remote, local, s3 } => get::run(&s3.open()?, &remote, &local).await,
+        Verb::Delete { remote, s3 } => delete::run(&s3.open()?, &remote).await,
         Verb::Ls { damaged, raft, .. } if damaged => {
             held::print_damaged(&raft.index().await?).await
         }

@@ -1,7 +1,7 @@
-//! The command line behind a proxy that lets each request fail once.
+//! The command line behind a proxy that lets requests fail.
 
 use std::collections::HashSet;
-use std::io::{self, BufRead as _, BufReader, Seek as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::{Output, Stdio};
 
@@ -10,28 +10,41 @@ use crate::files::{Files, SOON};
 /// Sent in two parts.
 const LARGE: usize = (5 << 20) + 3000;
 
-/// What happens to a request when the proxy sees it for the first time.
+/// What the proxy does to a request.
 #[derive(Clone, Copy)]
 enum Fault {
-    /// It gets this answer, before its body is read.
+    /// It gets this answer, which begins with its status, before its body is read.
     Answer(&'static str),
-    /// The node carries it out, and the connection is closed without the answer.
-    AnswerLost,
+    /// The node carries it out, and the connection is closed after so many bytes of the answer.
+    CutAfter(u64),
 }
 
-const SLOW_DOWN: Fault = Fault::Answer("<Error><Code>SlowDown</Code></Error>");
+const ANSWER_LOST: Fault = Fault::CutAfter(0);
 
-/// Starts a proxy for node 1, and returns its address. `fault` has the first line of a request.
+const SLOW_DOWN: Fault =
+    Fault::Answer("503 \r\nconnection: close\r\n\r\n<Error><Code>SlowDown</Code></Error>");
+
+/// Starts a proxy for node 1 that lets each request fail at most once, and returns its address. `fault` has the first line of a request.
 fn proxy(files: &Files, fault: impl Fn(&str) -> Option<Fault> + Send + 'static) -> String {
+    let mut seen = HashSet::new();
+    proxy_with(files, move |line| {
+        fault(line).filter(|_| seen.insert(line.to_owned()))
+    })
+}
+
+/// The same, but `fault` also decides about requests that have failed before.
+fn proxy_with(
+    files: &Files,
+    mut fault: impl FnMut(&str) -> Option<Fault> + Send + 'static,
+) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let node = SocketAddr::from((files.cluster.node(1).ip, 6006));
     std::thread::spawn(move || {
-        let mut seen = HashSet::new();
         for client in listener.incoming() {
             let (mut client, mut line) = (BufReader::new(client.unwrap()), String::new());
             client.read_line(&mut line).unwrap();
-            let fault = fault(&line).filter(|_| seen.insert(line.clone()));
+            let fault = fault(&line);
             std::thread::spawn(move || serve(client, &line, node, fault));
         }
     });
@@ -47,20 +60,21 @@ fn serve(
 ) -> io::Result<()> {
     let mut client = request.get_ref().try_clone()?;
     client.set_read_timeout(Some(SOON))?;
-    if let Some(Fault::Answer(body)) = fault {
-        let length = body.len();
-        let head = format!("HTTP/1.1 503 \r\nconnection: close\r\ncontent-length: {length}");
-        client.write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
+    if let Some(Fault::Answer(text)) = fault {
+        client.write_all(format!("HTTP/1.1 {text}").as_bytes())?;
+        client.shutdown(Shutdown::Write)?;
         return io::copy(&mut request, &mut io::sink()).map(drop);
     }
     let mut to_node = TcpStream::connect(node)?;
     let mut answer = to_node.try_clone()?;
     write!(to_node, "{line}connection: close\r\n")?;
     std::thread::spawn(move || io::copy(&mut request, &mut to_node));
-    match fault {
-        None => io::copy(&mut answer, &mut client)?,
-        Some(_) => io::copy(&mut answer, &mut io::sink())?,
+    let passed_on = match fault {
+        Some(Fault::CutAfter(bytes)) => bytes,
+        _ => u64::MAX,
     };
+    io::copy(&mut (&answer).take(passed_on), &mut client)?;
+    io::copy(&mut answer, &mut io::sink())?;
     client.shutdown(Shutdown::Both)
 }
 
@@ -115,12 +129,58 @@ fn a_request_that_a_busy_node_refuses_is_sent_again() {
 #[test]
 fn an_upload_in_parts_goes_on_when_answers_are_lost() {
     let (files, here, bytes) = started();
-    let lossy = proxy(&files, |it| {
-        it.contains("uploadId").then_some(Fault::AnswerLost)
-    });
+    let lossy = proxy(&files, |it| it.contains("uploadId").then_some(ANSWER_LOST));
     let put = ["put", "--new", "--part-size", "5", &here, "photos/cat"];
     after_retries(3, run(&files, &lossy, &put, Stdio::null()));
     assert!(files.run(1, &["get", "photos/cat", "-"]).stdout == bytes);
+}
+
+#[test]
+fn a_broken_download_goes_on_unless_the_file_was_replaced() {
+    let (files, here, bytes) = started();
+    files.says(1, &["put", &here, "photos/cat"]);
+    let get = |proxy: &str| run(&files, proxy, &["get", "photos/cat", &here], Stdio::null());
+    // The second request finds a busy node, and the third no answer. All others break after 1 MB.
+    let (cut, mut requests) = (Fault::CutAfter(1_000_000), 0);
+    let flaky = proxy_with(&files, move |_| {
+        requests += 1;
+        Some(match requests {
+            2 => SLOW_DOWN,
+            3 => ANSWER_LOST,
+            _ => cut,
+        })
+    });
+    std::fs::write(&here, "older").unwrap();
+    after_retries(2, get(&flaky));
+    assert!(std::fs::read(&here).unwrap() == bytes);
+
+    // The file is replaced before each request, by one of the same size. In parts, it has no checksum that would show a mixture.
+    let other = files.file("other");
+    let mut put = files.command(1, &["put", "--part-size", "5", &other, "photos/cat"]);
+    let mut versions = 0..;
+    let replacing = proxy_with(&files, move |_| {
+        std::fs::write(&other, vec![versions.next().unwrap(); LARGE]).unwrap();
+        assert!(put.status().unwrap().success());
+        Some(cut)
+    });
+    let said = String::from_utf8(get(&replacing).stderr).unwrap();
+    assert!(said.contains("somebody has replaced the file"), "{said}");
+    assert!(std::fs::read(&here).unwrap() == bytes);
+}
+
+#[test]
+fn a_download_that_makes_no_progress_ends() {
+    let files = Files::started(1);
+    let mut heads = [
+        "200 \r\netag: \"1\"\r\ncontent-length: 9\r\n\r\n",
+        "206 \r\ncontent-length: 9\r\n\r\n",
+    ]
+    .into_iter();
+    let empty = proxy_with(&files, move |_| heads.next().map(Fault::Answer));
+    let output = run(&files, &empty, &["get", "photos/cat", "-"], Stdio::null());
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(said.matches("asking for the rest").count(), 1, "{said}");
+    assert_eq!(output.status.code(), Some(1));
 }
 
 /// Somebody else may have taken the lock between the two attempts.
@@ -128,7 +188,7 @@ fn an_upload_in_parts_goes_on_when_answers_are_lost() {
 fn a_change_that_may_have_happened_is_not_repeated() {
     let (files, _, _) = started();
     // The second is the answer of a proxy, which does not know what the node has done.
-    for fault in [Fault::AnswerLost, Fault::Answer("no server")] {
+    for fault in [ANSWER_LOST, Fault::Answer("503 \r\n\r\nno server")] {
         let lossy = proxy(&files, move |it| (!it.starts_with("HEAD")).then_some(fault));
         for words in [&["put", "-", "photos/lock"][..], &["delete", "photos/lock"]] {
             let output = run(&files, &lossy, words, Stdio::null());

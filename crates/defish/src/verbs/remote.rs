@@ -145,17 +145,16 @@ impl Remote {
         let request = self.signed(request.header("content-length", length).body(body)?)?;
         let only_reads = request.method().is_safe();
         self.send_within(SILENCE, request).await.map_err(|error| {
-            let broken = error.downcast_ref::<legacy::Error>();
-            let meaning = match broken.is_some_and(legacy::Error::is_connect) {
-                true => NOT_CONNECTED,
-                false if only_reads => "",
+            let no_answer = |meaning| format!("no answer of {}{meaning}", self.host());
+            let doubt = no_answer(match only_reads {
+                true => "",
                 false => ", so it is not known whether anything was changed",
-            };
-            let sentence = format!("no answer of {}{meaning}", self.host());
-            match broken {
-                Some(_) => error.context(Temporary::InDoubt(sentence)),
+            });
+            match error.downcast_ref().map(legacy::Error::is_connect) {
+                Some(true) => error.context(Temporary::NotSent(no_answer(NOT_CONNECTED))),
+                Some(false) => error.context(Temporary::InDoubt(doubt)),
                 // The node has been silent for minutes. Nobody wants to wait for that again.
-                None => error.context(sentence),
+                None => error.context(doubt),
             }
         })
     }

@@ -16,6 +16,9 @@ pub enum Temporary {
     /// The node has refused the request for now, and has changed nothing.
     #[error("{0}")]
     Unavailable(String),
+    /// No connection was made, so nothing was changed. More often than not, the address is wrong.
+    #[error("{0}")]
+    NotSent(String),
     /// The node or the connection to it has failed. The request may have been carried out.
     #[error("{0}")]
     InDoubt(String),
@@ -68,13 +71,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_later_refusal_does_not_hide_that_an_attempt_may_have_succeeded() {
+    async fn other_failures_do_not_hide_that_an_attempt_may_have_succeeded() {
         let attempts = Cell::new(0);
         let failed = retry_while(
             [0; 4],
             |_| true,
             async || -> Result<()> {
                 match attempts.replace(attempts.get() + 1) {
+                    0 => Err(Temporary::NotSent("not sent".into()).into()),
                     1 => Err(Temporary::InDoubt("not known".into()).into()),
                     _ => Err(Temporary::Unavailable("nothing changed".into()).into()),
                 }
