@@ -33,6 +33,10 @@ use uploads::upload_of;
 /// The region that clients are told. They may sign for any other one, too.
 pub const REGION: &str = "us-east-1";
 
+/// What a client hears if the log does not count enough of the nodes that have taken its bytes.
+const TOO_FEW_HOLDERS: &str = "too few running nodes have the bytes, probably because nodes have just joined or restarted. Nothing was \
+    stored: try again. If this lasts, `defish status` says what to do";
+
 #[async_trait::async_trait]
 impl S3Route for Node {
     /// Forms are left to the library.
@@ -121,6 +125,10 @@ impl From<IndexError> for S3Error {
     /// Converts an error of the file index, which is replicated by Raft, to the S3 error code that clients expect. Clients retry after
     /// `ServiceUnavailable`.
     fn from(error: IndexError) -> S3Error {
+        // The log's own sentence advises to start more stores, which seldom helps. It must stay, because nodes compare their answers.
+        if error.is(Why::TooFewHolders) {
+            return s3_error!(ServiceUnavailable, "{TOO_FEW_HOLDERS}");
+        }
         let code = match &error {
             // Nothing was changed.
             IndexError::NoAnswer(_) => Code::ServiceUnavailable,

@@ -334,14 +334,14 @@ fn a_check_waits_for_a_descriptor_and_keeps_a_label_that_it_cannot_read() {
 }
 
 #[test]
-fn a_form_does_not_wait_for_ever_behind_browsers_that_have_vanished() {
+fn a_form_takes_the_turn_of_a_browser_that_has_vanished() {
     let files = Files::started(1);
     let head = "POST /photos HTTP/1.1\r\nHost: node\r\nContent-Type: multipart/form-data; boundary=cut\r\n\
                 Content-Length: 9\r\nExpect: 100-continue\r\n\r\n";
     // The node answers 100 when it begins to read the form.
     let begin_form = || {
         let mut browser = TcpStream::connect((files.cluster.node(1).ip, 6006)).unwrap();
-        browser.set_read_timeout(Some(SOON)).unwrap();
+        browser.set_read_timeout(Some(2 * SOON)).unwrap();
         browser.write_all(head.as_bytes()).unwrap();
         let mut status = [0; "HTTP/1.1 100".len()];
         browser.read_exact(&mut status).unwrap();
@@ -349,5 +349,6 @@ fn a_form_does_not_wait_for_ever_behind_browsers_that_have_vanished() {
     };
     let vanished = [(); 16].map(|()| begin_form());
     assert!(vanished.iter().all(|it| it.0 == *b"HTTP/1.1 100"));
-    assert_eq!(begin_form().0, *b"HTTP/1.1 503");
+    assert_eq!(begin_form().0, *b"HTTP/1.1 100");
+    assert!(files.metrics(1).contains("\"stalled\"} 1\n"));
 }

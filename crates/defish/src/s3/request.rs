@@ -5,9 +5,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::HttpBody as _;
+use axum::{body::HttpBody as _, http::Extensions};
 use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
+use futures_util::FutureExt as _;
 use http_body_util::LengthLimitError;
 use percent_encoding::percent_decode_str;
 use s3s::xml::{Deserialize, Deserializer};
@@ -33,6 +34,9 @@ const TURN_WAIT: Duration = Duration::from_secs(30);
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 static TURNS: Transfers = Transfers::new(TRANSFERS, TURN_WAIT, STALL_MAX);
+
+/// Forms of browsers have a shorter queue of their own: each is in memory as a whole, before anybody knows who sends it.
+pub static FORM_TURNS: Transfers = Transfers::new(16, TURN_WAIT, STALL_MAX);
 
 /// The answer to a request, or the error that the client gets.
 pub type Response<T = Body> = S3Result<S3Response<T>>;
@@ -99,25 +103,23 @@ impl Request {
     /// Waits until this request may transfer a file or a body of so many `bytes`. For a range, name the size of the file: a whole block
     /// is read. A file that is in the log never waits, so that locks work on a busy node.
     pub async fn wait_for_turn(&self, bytes: u64) -> S3Result<()> {
-        let call = self.http.extensions.get::<Arc<Call>>();
-        match call.filter(|_| bytes > INLINE_BYTES as u64) {
-            Some(call) if !TURNS.wait_for_turn(call).await => Err(s3_error!(
-                SlowDown,
-                "this node is busy with too many other transfers. Nothing was changed: try again, or try another node"
-            )),
-            _ => Ok(()),
+        match bytes > INLINE_BYTES as u64 {
+            true => wait_in(&TURNS, &self.http.extensions).await,
+            false => Ok(()),
         }
     }
 
-    /// The answer of `list`. A large one stays in memory until the client has read it, so it counts as a transfer. This function
-    /// drops it, waits for a turn, and calls `list` again: otherwise all requests in the queue would hold their answers.
+    /// The answer of `list`. A large one stays in memory until the client has read it, so it counts as a transfer. If no turn is
+    /// free, this function drops it, waits, and calls `list` again: otherwise all requests in the queue would hold their answers.
     pub async fn list_in_turn<F: Future<Output = Response>>(
         &self,
         list: impl Fn() -> F,
     ) -> Response {
         let answer = list().await?;
         let size = answer.output.size_hint().lower();
-        if size <= SMALL_LIST_BYTES {
+        if size <= SMALL_LIST_BYTES
+            || matches!(self.wait_for_turn(size).now_or_never(), Some(Ok(())))
+        {
             return Ok(answer);
         }
         drop(answer);
@@ -150,6 +152,17 @@ impl Request {
         let text = resolve_high_references(text);
         let read = T::deserialize(&mut Deserializer::new(text.as_bytes()));
         read.map_err(|error| s3_error!(MalformedXML, "{error}"))
+    }
+}
+
+/// Waits until the request with these `extensions` has one of the `turns`. It keeps that until its answer is sent.
+pub async fn wait_in(turns: &'static Transfers, extensions: &Extensions) -> S3Result<()> {
+    match extensions.get::<Arc<Call>>() {
+        Some(call) if !turns.wait_for_turn(call).await => Err(s3_error!(
+            SlowDown,
+            "this node is busy with too many other transfers. Nothing was changed: try again, or try another node"
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::Request;
@@ -15,8 +14,8 @@ use defish_core::limits::BUCKET_NAMES;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
-use tokio::{sync::Semaphore, time::timeout};
 
+use super::request::{FORM_TURNS, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
 use crate::{node::Node, page};
@@ -29,12 +28,6 @@ const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
 
 /// The longest error.
 const ERROR_BYTES_MAX: usize = 16 << 10;
-
-/// So many forms are read at the same time. The others wait.
-static FORMS: Semaphore = Semaphore::const_new(16);
-
-/// How long a form waits for its turn. Meanwhile it has one of the port's connections.
-const FORM_WAIT: Duration = Duration::from_secs(10);
 
 /// Answers all requests of S3, and `/_page/about`.
 pub struct Service {
@@ -110,10 +103,8 @@ impl Service {
             let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
         }
+        wait_in(&FORM_TURNS, &head.extensions).await?;
         // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
-        let busy = "other forms are being read. Nothing was stored: try again";
-        let permit = timeout(FORM_WAIT, FORMS.acquire()).await;
-        let _permit = permit.map_err(|_| s3_error!(SlowDown, "{busy}"))?;
         let form = to_bytes(form, most as usize).await;
         let form = form.map_err(body_broke_off)?;
         let request = Request::from_parts(head, form.into());
