@@ -127,7 +127,7 @@ pub struct Commits {
     count: u64,
     /// The applied index after the last one.
     applied_index: u64,
-    /// Their entries, and the bytes of the commands.
+    /// Their entries, and the bytes of the commands, or more: see [`DurableStateMachine::weight_of_last_commit`].
     entries: u64,
     bytes: u64,
 }
@@ -478,7 +478,7 @@ impl Engine {
 
         (self.header, self.timer, self.state_hash) = (header, effects.timer, effects.state_hash);
         locked(&self.history).push(effects.changes, header.applied_index);
-        self.count_commit(entries, bytes);
+        self.count_commit(entries, bytes.max(self.machine.weight_of_last_commit()));
         Ok(effects.outcomes)
     }
 }

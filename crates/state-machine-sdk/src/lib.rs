@@ -489,6 +489,12 @@ pub trait DurableStateMachine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// How many bytes of commands the last commit counts for, if that is more than it had. Implement this if a short command can change
+    /// many bytes: then a sync begins earlier, batches wait for it earlier, and [`room_for`](Self::room_for) is asked for more.
+    fn weight_of_last_commit(&self) -> u64 {
+        0
+    }
+
     /// Opens a transaction, runs `work` once in it, and commits or rolls back as `work` says. When `work` returns an
     /// error, roll back and return the error. This crate opens only one transaction at a time. A commit need not be on
     /// disk: a crash may lose it, but only together with all later ones.

@@ -30,8 +30,8 @@
 //! }
 //! ```
 //!
-//! For tests of a program there is a state without files, [`InMemory`]. Other parts of the process read the latest state through a
-//! [`Reader`].
+//! For tests of a program there is a state without files, [`InMemory`]. Other parts of the process read the state of this node through
+//! a [`Reader`].
 //!
 //! # Memory and disk
 //!
@@ -115,6 +115,8 @@ pub trait Keys {
 
 /// The keys within a transaction, which sees its own changes.
 ///
+/// All commands of one batch together may change up to 256 MiB. With more the SDK ends, and after its restart gets the entries one by one.
+///
 /// A key has 1 to [`MAX_KEY_BYTES`] bytes, and a value has up to [`MAX_VALUE_BYTES`]. With others, these functions panic. The SDK then
 /// changes nothing, refuses the whole batch, and names the entry. So check that a key from a client is not empty.
 pub trait Changes: Keys {
@@ -153,13 +155,13 @@ pub trait Program: Send + Sync + 'static {
         1..=1
     }
 
-    /// The name of its snapshots: one word. They have all keys, values and timers. When the program stores something that older ones
-    /// would misunderstand, give it a new name.
+    /// The name of its snapshots: one word. They have all keys, values and timers. Never change it: the program reads no snapshot with
+    /// another name, so backups would not open. To store something new, raise [`Program::versions`], and do it only under the new one.
     fn snapshot_format(&self) -> &'static str {
         "stored-1"
     }
 
-    /// Applies one command.
+    /// Applies one command. Check it before you change anything: changes stay, also if the outcome is [`Outcome::Rejected`].
     ///
     /// # Errors
     /// When the storage fails. For a bad command, return an outcome instead.
@@ -177,7 +179,8 @@ pub trait Program: Send + Sync + 'static {
     fn query(&self, state: &dyn Keys, query: &[u8]) -> Result<Outcome, StorageError>;
 
     /// Does what is due: [`Keys::first_timer`] has reached the log time of this entry. Take each timer away, or set it anew. If a lot
-    /// is due, do a part, and leave the rest: the next entry calls again.
+    /// is due, do a part, and leave the rest: the next entry calls again. A program that sets timers needs this function: without it they
+    /// stay due, and the leader keeps adding entries to the log.
     ///
     /// # Errors
     /// When the storage fails.

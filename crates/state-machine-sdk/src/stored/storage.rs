@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::ops::{Bound, Range, RangeInclusive};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -102,11 +103,18 @@ pub struct Stored {
     snapshots: Arc<()>,
     /// For the frame of the next batch.
     buffer: Mutex<Vec<u8>>,
+    /// The length of the last batch's frame.
+    changed_bytes: AtomicU64,
     /// Excludes other processes.
     _lock: Option<DirectoryLock>,
 }
 
 /// Reads the state while it is served, in the same process. A clone reads the same one.
+///
+/// This is the state of one node, so it may be old: the node may be behind or cut off, and after a crash its state goes back to the last
+/// sync. To see all that was acknowledged, first send a query with `only_wait` to the `raft` of this node: see `proto/raft.proto`.
+///
+/// If a value cannot be read, the SDK ends with that error at the next entry of the log, as it does if a command finds the damage.
 #[derive(Clone)]
 pub struct Reader(Arc<Mutex<StoredState>>);
 
@@ -323,6 +331,7 @@ impl Stored {
             // Its reference count tells how many snapshots are being written.
             snapshots: Arc::new(()),
             buffer: Mutex::default(),
+            changed_bytes: AtomicU64::new(0),
             _lock: None,
         })
     }
@@ -704,16 +713,27 @@ impl DurableStateMachine for Stored {
     }
 
     fn transact(&self, work: &mut TransactionWork<'_>) -> Result<(), StorageError> {
+        let state = self.state();
+        // If only a `Reader` has found the damage, the node would look healthy, and fail the same reads for ever.
+        if let Some(error) = state.failed_read.get() {
+            return Err(error.clone());
+        }
         let frame = Frame::in_buffer(std::mem::take(&mut *locked(&self.buffer)));
-        let mut open = OpenTransaction::after(self.state(), frame, &*self.program);
+        let mut open = OpenTransaction::after(state, frame, &*self.program);
         if work(&mut open)? == Finish::Commit {
             let (changes, used) = open.finish()?;
             *locked(&self.buffer) = used;
+            let bytes = changes.as_ref().map_or(0, Bytes::len);
+            self.changed_bytes.store(bytes as u64, Ordering::Relaxed);
             if let Some(changes) = changes {
                 self.state_mut().commit(changes)?;
             }
         }
         Ok(())
+    }
+
+    fn weight_of_last_commit(&self) -> u64 {
+        self.changed_bytes.load(Ordering::Relaxed) / ROOM_PER_BYTE
     }
 
     fn sync(&self) -> Result<(), StorageError> {

@@ -62,7 +62,7 @@ impl Files {
             written: 0,
             bytes_to_clean: 0,
         };
-        files.remove_others()?;
+        files.remove_others(0)?;
         Ok(files)
     }
 
@@ -111,16 +111,16 @@ impl Files {
             self.cleaned_up_to = FIRST_FRAME;
         }
         self.listed = listed;
-        self.remove_others()
+        self.remove_others(0)
     }
 
-    /// Removes the parts that are not in the list.
+    /// Removes the parts that are not in the list, from the number `first` on.
     ///
     /// # Errors
     /// When the disk refuses.
-    pub fn remove_others(&self) -> Result<(), StorageError> {
+    pub fn remove_others(&self, first: u32) -> Result<(), StorageError> {
         for (number, name) in parts_in(&*self.disk)? {
-            if !self.listed.contains(&number) {
+            if number >= first && !self.listed.contains(&number) {
                 with_path("remove", &*self.disk, &name, self.disk.remove(&name))?;
             }
         }

@@ -74,7 +74,8 @@ impl<'f> NewState<'f> {
 impl Drop for NewState<'_> {
     /// Gives the disk its room back, if the files were not needed.
     fn drop(&mut self) {
+        // The present state may have a file that is not in the list yet, because a sync has found the disk full. That one must stay.
         // What cannot be removed now is removed by the next start.
-        let _ = self.files.remove_others();
+        let _ = self.files.remove_others(self.state.parts[0].number);
     }
 }

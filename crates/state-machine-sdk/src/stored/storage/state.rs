@@ -1,7 +1,7 @@
 //! The state after one commit: all keys in memory, with the locations of their values in the files.
 
 use std::ops::{Bound, RangeInclusive};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,6 +39,8 @@ pub(super) struct StoredState {
     pub parts: Arc<Vec<Arc<Part>>>,
     /// A part of a small state is full when it has so many bytes.
     pub part_bytes: u64,
+    /// The error of the first value that could not be read, by this state or by any clone of it.
+    pub failed_read: Arc<OnceLock<StorageError>>,
 }
 
 /// The key in a file.
@@ -62,6 +64,7 @@ impl StoredState {
             timers: Timers::default(),
             parts: Arc::new(parts),
             part_bytes,
+            failed_read: Arc::default(),
         }
     }
 
@@ -204,7 +207,8 @@ impl StoredState {
     /// # Errors
     /// When the file cannot be read, or is damaged there.
     pub fn value_at(&self, location: &Location) -> Result<Bytes, StorageError> {
-        self.part_of(location).read(location)
+        let value = self.part_of(location).read(location);
+        value.inspect_err(|error| _ = self.failed_read.set(error.clone()))
     }
 
     /// The keys of the records in this range.

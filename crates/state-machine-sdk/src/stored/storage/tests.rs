@@ -379,6 +379,38 @@ fn a_file_is_cleaned_when_its_last_frames_are_only_in_memory() {
     assert_eq!(whole(&store), expected);
 }
 
+#[test]
+fn damage_that_only_a_reader_finds_fails_the_next_batch() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk).unwrap();
+    commit(&store, 1, "PUT a good");
+    sync(&store).unwrap();
+    let bytes = disk.contents("part-1").unwrap();
+    let at = bytes.windows(4).position(|part| part == b"good").unwrap();
+    disk.flip("part-1", at as u64, 2);
+    commit(&store, 2, "PUT b good");
+    let found = store.reader().read(|state| state.get(b"a")).unwrap_err();
+    assert_eq!(store.transact(&mut |_| Ok(Finish::Commit)), Err(found));
+}
+
+#[test]
+fn a_bad_snapshot_takes_no_file_away_that_a_sync_has_begun_on_a_full_disk() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk).unwrap();
+    let value = "v".repeat(20_000);
+    commit(&store, 1, &format!("PUT a {value}"));
+    store.sync().unwrap();
+    commit(&store, 2, &format!("PUT b {value}"));
+    disk.set_capacity(Some(disk.used() + 10_000));
+    assert!(store.sync().unwrap_err().is_no_room());
+    assert_eq!(parts(&disk).len(), 2);
+    let imported = store.import(FORMAT, &mut &b"bad"[..], &mut |_| Ok(Finish::Commit));
+    assert!(matches!(imported, Err(TransferError::Stream(_))));
+    disk.set_capacity(None);
+    store.sync().unwrap();
+    assert_eq!(whole(&open(&disk.fork()).unwrap()), whole(&store));
+}
+
 /// A bad snapshot has begun new files, which are removed. They are not the only new ones.
 #[test]
 fn a_bad_snapshot_takes_no_file_away_to_which_a_sync_has_copied() {

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::Limits;
-use crate::engine::{Binding, Engine, Handshake, PROTOCOL};
+use crate::engine::{Binding, Engine, Handshake, PROTOCOL, Unsynced};
+use crate::engine_tests::{batch, hello};
+use crate::limits::SYNC_AFTER_BYTES;
 use crate::stored::{MAX_KEY_BYTES, stored_time};
 
 /// Understands a few words, as the key-value store does.
@@ -269,6 +271,22 @@ fn a_reader_sees_whole_commits_while_others_follow() {
         }
         assert!(different > 2, "{different} commits show little");
     });
+}
+
+/// The changes wait in memory until they are synced.
+#[test]
+fn batches_wait_for_a_sync_when_short_commands_have_changed_much() {
+    let value = vec![7; SYNC_AFTER_BYTES as usize / 2];
+    let program = Function(move |state: &mut dyn Changes| state.put(b"a", &value).unwrap());
+    let store = Stored::on(Arc::new(SimDisk::new(1)), program, PART_BYTES, None).unwrap();
+    let mut engine = Engine::open(Arc::new(store), Limits::default()).unwrap();
+    engine.handshake(&hello(1)).unwrap();
+    let states = Vec::from_iter((1..=4 * ROOM_PER_BYTE).map(|index| {
+        engine.execute(&batch(1, index, &["x"])).unwrap();
+        engine.unsynced()
+    }));
+    assert_eq!(states.first(), Some(&Unsynced::Little));
+    assert_eq!(states.last(), Some(&Unsynced::TooMuch));
 }
 
 /// It could not be in a snapshot, or would make the files useless.
