@@ -8,7 +8,7 @@ use crate::limits::{
     check_most,
 };
 use crate::model::{
-    BeginUpload, Bucket, Complete, Condition, DONE, Delete, File, Holder, Ids, IndexResult,
+    BeginUpload, Bucket, Complete, Condition, DONE, Delete, Deleted, File, Holder, IndexResult,
     Manifest, Named, Part, Path, PutFile, PutPart, ReplaceHeaders, Reply, Upload, UploadOf,
     UploadPart,
 };
@@ -17,6 +17,10 @@ use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 /// From this version on, a command is refused if its [`Path::signer`] was revoked. Earlier programs do not know that field.
 const SIGNERS_CHECKED: u32 = 1001;
 const _: () = assert!(SIGNERS_CHECKED <= crate::VERSION);
+
+/// From this version on, the index records that a file [`continues`](File::continues) another one.
+const ORIGINS_RECORDED: u32 = 1003;
+const _: () = assert!(ORIGINS_RECORDED <= crate::VERSION);
 
 impl Transaction<'_> {
     pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {
@@ -83,7 +87,7 @@ impl Transaction<'_> {
         }
         // `parts` is 0 unless the file came by a multipart upload.
         (put.file.id, put.file.date, put.file.parts) = (ticket, self.date, 0);
-        self.replace_file(&key, replaced, &put.file)?;
+        self.replace_file(&key, replaced, &put.condition, &mut put.file)?;
         // The answer has the id, the ETag and the date of the new file.
         Ok(Reply::Named(named(&put.file)))
     }
@@ -104,12 +108,11 @@ impl Transaction<'_> {
     }
 
     /// Applies an S3 DELETE of one or more files to the file index. The sender has looked up the id of each file before, and a file is
-    /// removed only if it still has that id: a delayed DELETE must not remove a newer file of the same name. The answer has the
-    /// positions, in the request, of the files that were not removed.
+    /// removed only if it still has that id: a delayed DELETE must not remove a newer file of the same name.
     pub fn delete(&mut self, delete: Delete) -> IndexResult {
         self.check_path(&delete.bucket)?;
         check_most("files to delete", delete.files.len() as u64, RECORDS as u64)?;
-        let mut not_removed = Ids::default();
+        let mut answer = Deleted::default();
         for (position, deletion) in (0..).zip(delete.files) {
             // `created` is the id of the bucket.
             let key = records::in_bucket(FILE, delete.bucket.created, &deletion.key);
@@ -122,10 +125,16 @@ impl Transaction<'_> {
                     // Its bytes stay on the disks for a while, for running downloads.
                     self.retire_file(&file)?;
                 }
-                _ => not_removed.ids.push(position),
+                other => {
+                    answer.not_removed.push(position);
+                    if other.is_some_and(|it| it.continues != 0 && it.continues == deletion.origin)
+                    {
+                        answer.conflicts.push(position);
+                    }
+                }
             }
         }
-        Ok(Reply::Deleted(not_removed))
+        Ok(Reply::Deleted(answer))
     }
 
     pub fn begin_upload(&mut self, ticket: u64, begin: BeginUpload) -> IndexResult {
@@ -197,7 +206,7 @@ impl Transaction<'_> {
         check_headers(&file)?;
 
         self.put(&numbered(records::MANIFEST, target.upload), &manifest)?;
-        self.replace_file(&file_key, replaced, &file)?;
+        self.replace_file(&file_key, replaced, &complete.condition, &mut file)?;
         upload.done = Some(named(&file));
         let upload_key = records::upload(target);
         self.put(&upload_key, &upload)?;
@@ -322,7 +331,16 @@ impl Transaction<'_> {
         Ok((key, file))
     }
 
-    fn replace_file(&mut self, key: &[u8], old: Option<File>, new: &File) -> IndexResult<()> {
+    /// Puts the file `new`, which was written under `condition`, in the place of `old`.
+    fn replace_file(
+        &mut self,
+        key: &[u8],
+        old: Option<File>,
+        condition: &Condition,
+        new: &mut File,
+    ) -> IndexResult<()> {
+        let needs_old = !condition.is.is_empty() && self.version >= ORIGINS_RECORDED;
+        new.continues = old.as_ref().filter(|_| needs_old).map_or(0, File::origin);
         if let Some(old) = old {
             self.retire_file(&old)?;
         }

@@ -89,6 +89,8 @@ messages! {
         inline: Option<Bytes> = [bytes = "bytes", optional, tag = "7"],
         /// Set by the log: how many parts an upload had ([`Manifest`]). 0: the file came by one PUT, and its one part has the file's id.
         parts: u32 = [uint32, tag = "8"],
+        /// Set by the log if the file has replaced another one under `If-Match`: the [`File::origin`] of that one. 0: it has not.
+        continues: u64 = [uint64, tag = "9"],
     }
 
     /// The parts of a file that came by an upload, in order.
@@ -398,6 +400,8 @@ messages! {
         key: String = [string, tag = "1"],
         /// The file that was there when the client's request arrived. If another one is there now, it stays.
         id: u64 = [uint64, tag = "2"],
+        /// The [`File::origin`] of that file. 0: the sender does not ask for [`Deleted::conflicts`].
+        origin: u64 = [uint64, tag = "3"],
     }
 
     /// An upload in parts begins.
@@ -540,8 +544,8 @@ choices! {
         Tickets(u64) = [uint64, tag = "4"],
         /// The file, part or upload has its name.
         Named(Named) = [message, tag = "5"],
-        /// The positions, from 0 on, of those files that were not there any more, or were others.
-        Deleted(Ids) = [message, tag = "6"],
+        /// Which files were not removed.
+        Deleted(Deleted) = [message, tag = "6"],
         /// The creation of the bucket.
         Made(u64) = [uint64, tag = "7"],
         /// What is at a path.
@@ -632,6 +636,15 @@ messages! {
         etag: String = [string, tag = "2"],
         /// Its date, in milliseconds since 1970.
         date: u64 = [uint64, tag = "3"],
+    }
+
+    /// What has become of the files of a [`Delete`], by their positions in it, from 0 on.
+    Deleted {
+        /// Those that were not there any more, or were others.
+        not_removed: Vec<u64> = [uint64, repeated, tag = "1"],
+        /// Those of them that were replaced only by writes under `If-Match`. The client must not hear that they are deleted: such a write
+        /// would have failed after the deletion. Any other write may count as if it had come after the deletion.
+        conflicts: Vec<u64> = [uint64, repeated, tag = "2"],
     }
 
     /// What is at a path. The tags 4 and 5 were used for what [`Question::Parts`] and [`Question::Stores`] tell.
@@ -744,7 +757,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    Started(Started) Tickets(u64) Named(Named) Deleted(Ids) Found(Found) Listing(Listing) Parts(Parts)
+    Started(Started) Tickets(u64) Named(Named) Deleted(Deleted) Found(Found) Listing(Listing) Parts(Parts)
     Buckets(Buckets) UploadParts(UploadParts) Stores(Stores) Keys(Keys) Status(Index)
 }
 
@@ -788,6 +801,16 @@ impl Path {
             created,
             key,
             signer: String::new(),
+        }
+    }
+}
+
+impl File {
+    /// The id of the last file with this name, up to this one, that was written without `If-Match`.
+    pub fn origin(&self) -> u64 {
+        match self.continues {
+            0 => self.id,
+            origin => origin,
         }
     }
 }

@@ -5,6 +5,7 @@ S3 has it."""
 
 import base64
 import concurrent.futures
+import functools
 import hashlib
 import http.client
 import os
@@ -111,6 +112,16 @@ def files():
     assert refused("InvalidRange", one.get_object, Bucket="one", Key="digits", Range="bytes=9-")["ActualObjectSize"] == "9"
     copied = one.copy_object(Bucket="one", Key="summed", CopySource="one/digits", ChecksumAlgorithm="CRC32")
     assert copied["CopyObjectResult"]["ChecksumCRC32"] == crc32(b"123456789")
+    # A copy onto itself gives a file another kind of checksum, or other metadata.
+    in_place = {"Bucket": "one", "Key": "summed", "CopySource": "one/summed"}
+    refused("InvalidRequest", one.copy_object, **in_place, ChecksumAlgorithm="CRC32")
+    refused("NotImplemented", one.copy_object, **in_place, MetadataDirective="REPLAEC")
+    one.copy_object(**in_place, MetadataDirective="replace", Metadata={"who": "me"})
+    one.copy_object(**in_place, ChecksumAlgorithm="SHA256")
+    got = other.get_object(Bucket="one", Key="summed", ChecksumMode="ENABLED")
+    assert (body(got), got["Metadata"], "ChecksumSHA256" in got) == (b"123456789", {"who": "me"}, True), got
+    refused("InvalidRequest", one.get_object, Bucket="one", Key="summed", PartNumber=1, Range="bytes=2-3")
+    assert "Deleted" not in one.delete_objects(Bucket="one", Delete={"Objects": [{"Key": "summed", "VersionId": "7"}]})
     assert one.head_bucket(Bucket="one")["BucketRegion"] == "us-east-1"
     # The library for Go sends a second line of this header.
     lines = [("Content-Encoding", "gzip"), ("Content-Encoding", "aws-chunked"), ("Cache-Control", "private"), ("Cache-Control", "no-store")]
@@ -200,6 +211,40 @@ def conditions():
         assert body(one.get_object(Bucket="one", Key=f"lock{turn}")) == str(winners[0]).encode()
 
 
+def at_once(*calls):
+    """Makes these requests at the same time, and returns the error code of each, or "ok"."""
+
+    def outcome(call):
+        try:
+            return call().get("Errors", [{"Code": "ok"}])[0]["Code"]
+        except ClientError as error:
+            return error.response["Error"]["Code"]
+
+    with concurrent.futures.ThreadPoolExecutor(len(calls)) as pool:
+        return tuple(pool.map(outcome, calls))
+
+
+def races():
+    """Two requests for one file have the outcomes of one order or the other, unless one hears that it has changed nothing."""
+    lease = {"Bucket": "one", "Key": "lease"}
+    write = functools.partial(one.put_object, **lease, Body=b"new")
+    deletes = [
+        functools.partial(other.delete_object, **lease),
+        functools.partial(other.delete_objects, Bucket="one", Delete={"Objects": [{"Key": "lease"}]}),
+    ]
+    copy = functools.partial(other.copy_object, **lease, CopySource="one/lease", MetadataDirective="REPLACE")
+    for turn in range(30):
+        renew = functools.partial(write, IfMatch=one.put_object(**lease, Body=b"old")["ETag"])
+        seen = (*at_once(renew, deletes[turn % 2]), send("HEAD", "/one/lease"))
+        assert seen in [("ok", "ok", 404), ("NoSuchKey", "ok", 404), ("ok", "OperationAborted", 200)], seen
+        one.put_object(**lease, Body=b"old")
+        assert at_once(write, deletes[turn % 2]) == ("ok", "ok")
+        one.put_object(**lease, Body=b"old")
+        seen = at_once(write, functools.partial(copy, ChecksumAlgorithm=["CRC32", "SHA1"][turn % 2]))
+        assert seen in [("ok", "ok"), ("ok", "ServiceUnavailable")], seen
+        assert body(one.get_object(**lease)) == b"new"
+
+
 def listings():
     one.create_bucket(Bucket="names")
     names = sorted([f"{folder}/{number:02}" for folder in ("a", "b", "ü") for number in range(30)] + ["B", "top"], key=str.encode)
@@ -255,8 +300,9 @@ def uploads():
     assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="CRC32")
-    wrong = [{"PartNumber": 1, "ETag": only["ETag"], "ChecksumCRC32": crc32(b"other")}]
-    refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
+    for kind in ("ChecksumCRC32", "ChecksumCRC32C"):
+        wrong = [{"PartNumber": 1, "ETag": only["ETag"], kind: crc32(b"other")}]
+        refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
     # A client that has lost the answer asks again.
     for node in (one, other):
         done = node.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
@@ -369,6 +415,6 @@ def post_form(name, content="meow", **more):
 
 
 one.create_bucket(Bucket="one")
-for part in (files, chunks, conditions, listings, uploads, addresses, refusals):
+for part in (files, chunks, conditions, races, listings, uploads, addresses, refusals):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

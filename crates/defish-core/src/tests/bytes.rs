@@ -173,6 +173,7 @@ fn history() -> Vec<String> {
     let files = files.map(|(key, id)| Deletion {
         key: key.into(),
         id,
+        origin: 0,
     });
     let (bucket, files) = (path(""), files.into());
     log.order(0, Order::Delete(Delete { bucket, files }));
@@ -184,6 +185,7 @@ fn history() -> Vec<String> {
     log.pass(24 * 3600);
     log.order(0, start(1, "restored"));
     damage(&mut log);
+    origins(&mut log);
     log.lines
 }
 
@@ -214,6 +216,25 @@ fn damage(log: &mut History) {
     };
     (report.turn, report.lacks, report.takes) = (10, Vec::new(), vec![take]);
     log.order(0, Order::Report(report));
+}
+
+/// A file is replaced under `If-Match` while a deletion is on its way. That is recorded from version 1003 on.
+fn origins(log: &mut History) {
+    let first = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    for (ticket, (is, version)) in (first..).zip([("", 1002), ("etag", 1002), ("etag", 1003)]) {
+        log.version = Some(version);
+        let put = PutFile {
+            path: path("lease"),
+            condition: condition(is),
+            file: file(4, Some("cats")),
+            ..PutFile::default()
+        };
+        log.order(ticket, Order::PutFile(put));
+    }
+    let (key, id, origin) = ("lease".into(), first, first + 1);
+    let (bucket, files) = (path(""), vec![Deletion { key, id, origin }]);
+    log.order(0, Order::Delete(Delete { bucket, files }));
 }
 
 fn files(log: &mut History) {

@@ -58,6 +58,37 @@ fn put(world: &mut World, name: &str, is: &str, file: File) -> Reply {
     world.order(ticket, Order::PutFile(put))
 }
 
+/// Each case has the conditions of the writes before a DELETE finds its file, and of those between that and its entry.
+#[test]
+fn a_deletion_conflicts_with_writes_that_would_have_failed_after_it() {
+    for (before, between, is_conflict) in [
+        (&[""][..], &["e"][..], true),
+        (&["", "e"], &["*", "e"], true),
+        (&["", "e"], &[""], false),
+        (&[""], &["e", ""], false),
+        (&[""], &["", "e"], false),
+    ] {
+        let mut world = World::new(2, 1);
+        let write = |world: &mut World, conditions: &[&str]| {
+            for is in conditions {
+                put(world, "lease", is, File::default());
+            }
+            let found = Found::try_from(world.ask(Question::Find(world.path("lease"))));
+            found.ok().unwrap().file.unwrap()
+        };
+        let (found, last) = (write(&mut world, before), write(&mut world, between));
+        let (key, id, origin) = ("lease".into(), found.id, found.origin());
+        let (bucket, files) = (world.path(""), vec![Deletion { key, id, origin }]);
+        let expected = Deleted {
+            not_removed: vec![0],
+            conflicts: Vec::from_iter(is_conflict.then_some(0)),
+        };
+        let reply = world.order(0, Order::Delete(Delete { bucket, files }));
+        assert_eq!(reply, Reply::Deleted(expected), "{before:?} {between:?}");
+        assert_eq!(write(&mut world, &[]), last, "the newer file stays");
+    }
+}
+
 #[test]
 fn a_revoked_key_is_refused_once_all_nodes_can_do_that() {
     let mut world = with_names(&["a", "b", "c"]);

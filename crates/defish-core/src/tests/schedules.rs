@@ -338,7 +338,7 @@ fn delete_names_what_it_found() {
         let reply = world.order(0, late);
         all_read(&world, "lock", 2)?;
         check(
-            reply == Reply::Deleted(Ids { ids: vec![0] }),
+            matches!(&reply, Reply::Deleted(it) if it.not_removed == [0]),
             "the answer does not say that it stays",
         )
     });

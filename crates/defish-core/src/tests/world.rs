@@ -572,6 +572,7 @@ pub fn delete(path: Path, id: u64) -> Order {
     let files = vec![Deletion {
         key: path.key.clone(),
         id,
+        origin: id,
     }];
     let bucket = Path {
         key: String::new(),

@@ -28,7 +28,7 @@ const MUST_DIFFER: ConditionHeaders = ConditionHeaders {
 };
 
 /// The message for a failed condition. It is about one file: a request that deletes many may have deleted others.
-pub const CONDITION_FAILED: &str =
+const CONDITION_FAILED: &str =
     "the file is not the one that the condition names, and was not changed";
 
 /// Evaluates the conditions of a read of `file`. `prefix` is `x-amz-copy-source-` if the file is the source of a server-side copy, and

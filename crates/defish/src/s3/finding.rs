@@ -80,7 +80,12 @@ impl Node {
         let is_same_file = (request.http.headers.get("if-range"))
             .is_none_or(|it| it == headers["etag"] || it == headers["last-modified"]);
         let range = request.header("range").filter(|_| is_same_file);
-        if request.has("partNumber") {
+        if request.has("partNumber") && range.is_some() {
+            return Err(s3_error!(
+                InvalidRequest,
+                "name a part or a range, not both"
+            ));
+        } else if request.has("partNumber") {
             let number = request.number_or("partNumber", 0)? as usize;
             // Clients count parts from 1 on.
             let part = number.checked_sub(1).and_then(|it| reading.parts.get(it));

@@ -103,6 +103,7 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
         |name: &str| CHECKSUM_NAMES.contains(&name.trim_start_matches(CHECKSUM_PREFIX));
     match header {
         "x-amz-acl" => PRIVATE_ACLS.contains(&&*value),
+        "x-amz-metadata-directive" => ["", "copy", "replace"].contains(&&*value),
         "x-amz-tagging" => value.is_empty(),
         "x-amz-bucket-object-lock-enabled" => value == "false",
         "x-amz-checksum-algorithm" | "x-amz-trailer" => is_checksum(&value),

@@ -1,22 +1,22 @@
 //! What changes buckets and files: PUT, copies, forms of browsers, and DELETE.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::time::SystemTime;
 
 use axum::http::HeaderMap;
 use defish_core::limits::{PARTS, RECORDS};
 use defish_core::model::{
-    Delete, Deletion, File, Found, Ids, Named, Order, Path, Question, ReplaceHeaders, Role, Why,
+    Condition, Delete, Deleted, Deletion, File, Found, Named, Order, Path, Question,
+    ReplaceHeaders, Role, Why,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
 use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput, TimestampFormat};
-use s3s::{Body, S3, S3ErrorCode, S3Request, S3Result, s3_error};
+use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
-use super::conditions::{
-    CONDITION_FAILED, check_write_conditions, has_write_conditions, precondition_failed,
-};
+use super::conditions::{check_write_conditions, has_write_conditions, precondition_failed};
 use super::finding::{download, outside_of_file};
 use super::headers::{checksums, headers_to_keep, set, whole_seconds, with_header};
 use super::request::{Request, Response, split_path, upload_id};
@@ -157,7 +157,7 @@ impl Node {
 
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
     /// are three cases. A part of a multipart upload (`put.upload` is not 0) may take a range of the source. A copy of a file onto
-    /// itself only replaces its headers. Any other copy gets the source's headers, unless the client gives new ones.
+    /// itself only replaces its headers, unless the client wants another kind of checksum. Any other copy gets the source's headers, unless the client gives new ones.
     async fn copy(&self, request: &Request, source: &str, mut put: Put) -> Response {
         let (from, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
@@ -169,14 +169,23 @@ impl Node {
         let found = self.find(&mut from).await?;
         let mut source = self.begin_reading(request, "x-amz-copy-source-", &from, found)?;
         let (is_part, source_checksums) = (put.upload != 0, checksums(&source.file));
-        let has_new_headers = request.header("x-amz-metadata-directive") == Some("REPLACE".into());
+        let in_small_letters = |name| request.header(name).map(|it| it.to_lowercase());
+        let has_new_headers =
+            in_small_letters("x-amz-metadata-directive") == Some("replace".into());
+        let mut algorithm = in_small_letters("x-amz-checksum-algorithm");
+        // The source's kind of checksum is the end of the name of its header.
+        let source_header = source_checksums.keys().find(|it| *it != CHECKSUM_TYPE);
+        let source_algorithm = source_header.map(|it| it.replace(CHECKSUM_PREFIX, ""));
+        let is_in_place = !is_part && from == put.path;
+        let has_condition = put.condition != Condition::default();
+        let explain = |error| copy_failed(error, has_condition);
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
                 source.range = copied_range(&range, source.file.size)?;
             }
-        } else if from == put.path {
+        } else if is_in_place && (algorithm.is_none() || algorithm == source_algorithm) {
             if !has_new_headers {
-                let sentence = "a file can be copied to itself only with other metadata";
+                let sentence = "a file can be copied to itself only with other metadata, or another kind of checksum";
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
             // The bytes stay the same, so their checksums stay too.
@@ -188,7 +197,8 @@ impl Node {
                 headers: put.file.headers,
             };
             let named = self.index.append_once(Order::ReplaceHeaders(command));
-            return copy_response(is_part, &expect_kind(named.await?)?, "");
+            let named = named.await.map_err(|it| explain(it.into()))?;
+            return copy_response(is_part, &expect_kind(named)?, "");
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = mem::take(&mut source.file.headers);
@@ -197,24 +207,18 @@ impl Node {
                 .retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
         }
         put.file.size = source.range.end - source.range.start;
-        // The checksum algorithm is the client's choice, or else the source's, which is the end of the name of its checksum header.
-        let source_header = source_checksums.into_keys().find(|it| it != CHECKSUM_TYPE);
-        let mut algorithm = request.header("x-amz-checksum-algorithm");
+        // The old bytes must not replace a file that somebody writes meanwhile.
+        if is_in_place && ["", "*"].contains(&&*put.condition.is) {
+            put.condition.is.clone_from(&source.file.etag);
+        }
         if is_part && algorithm.is_none() {
             let upload = upload_of(request, put.path.clone())?;
             algorithm = self.checksum_of_upload(upload).await?;
         }
-        let algorithm = algorithm.or(source_header.map(|it| it.replace(CHECKSUM_PREFIX, "")));
-        let checks = Checks::computing(&algorithm.unwrap_or_default());
+        let checks = Checks::computing(&algorithm.or(source_algorithm).unwrap_or_default());
         request.wait_for_turn(source.file.size).await?;
         let stored = self.store(put, download(source).await?, checks).await;
-        let (named, checksum) = stored.map_err(|mut error| {
-            // The source has broken off, and not the request. So the client is to try again.
-            if *error.code() == S3ErrorCode::IncompleteBody {
-                error.set_code(S3ErrorCode::InternalError);
-            }
-            error
-        })?;
+        let (named, checksum) = stored.map_err(explain)?;
         copy_response(is_part, &named, &checksum)
     }
 
@@ -236,14 +240,12 @@ impl Node {
             size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,
         };
-        match self.delete(path, &[wanted], &[found]).await?.is_empty() {
-            true => Ok(()),
-            false => Err(precondition_failed()),
-        }
+        let mut failed = self.delete(path, &[wanted], &[found]).await?;
+        failed.remove(&0).map_or(Ok(()), Err)
     }
 
     /// Answers S3's DeleteObjects: removes the files that the request's body lists. The response says for each file that it is
-    /// deleted, or that its condition (ETag, date or size) has failed. With `quiet`, the response has only the failures.
+    /// deleted, or why it stays. With `quiet`, the response has only the failures.
     pub async fn delete_many(&self, request: &mut Request, bucket: Path) -> Response {
         // A name that was damaged on its way may be that of another file.
         let http = &request.http;
@@ -259,11 +261,10 @@ impl Node {
         let lookups = Vec::from_iter(names.map(|it| self.index.find(&bucket.bucket, it)));
         let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
         let found: Vec<Found> = lookups.try_collect().await?;
-        // The positions in `wanted.objects` of the files whose condition has failed.
         let failed = self.delete(bucket, &wanted.objects, &found).await?;
         Xml::response("DeleteResult", |xml| {
             for (position, file) in wanted.objects.iter().enumerate() {
-                let element = match failed.contains(&position) {
+                let element = match failed.contains_key(&position) {
                     true => "Error",
                     false if wanted.quiet == Some(true) => continue,
                     false => "Deleted",
@@ -271,9 +272,9 @@ impl Node {
                 xml.group(element, |xml| {
                     xml.add("Key", &file.key);
                     xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
-                    if element == "Error" {
-                        xml.add("Code", "PreconditionFailed");
-                        xml.add("Message", CONDITION_FAILED);
+                    if let Some(error) = failed.get(&position) {
+                        xml.add("Code", error.code().as_str());
+                        xml.add("Message", error.message().unwrap_or_default());
                     }
                 });
             }
@@ -281,34 +282,61 @@ impl Node {
     }
 
     /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. `found` has the lookup of each. One
-    /// Raft command names the ids that were found, so that a file which is written in between is not deleted. Returns the positions in
-    /// `wanted` of the files that stay because their condition has failed.
+    /// Raft command names the ids that were found, so that a file which is written in between is not deleted. Returns the errors of
+    /// the files that stay, by their positions in `wanted`.
     async fn delete(
         &self,
         mut bucket: Path,
         wanted: &[ObjectIdentifier],
         found: &[Found],
-    ) -> S3Result<Vec<usize>> {
+    ) -> S3Result<BTreeMap<usize, S3Error>> {
         // If none of the files exists, there is nothing to commit.
         if found.iter().all(|it| it.file.is_none()) {
-            return Ok(Vec::new());
+            return Ok(BTreeMap::new());
         }
         bucket.key.clear();
         let mut files = Vec::new();
         for (wanted, Found { file, .. }) in wanted.iter().zip(found) {
             let file = file.as_ref().filter(|file| meets_condition(wanted, file));
             // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
-            let (key, id) = (wanted.key.clone(), file.map_or(0, |file| file.id));
-            files.push(Deletion { key, id });
+            let (id, origin) = file.map_or((0, 0), |file| (file.id, file.origin()));
+            let key = wanted.key.clone();
+            files.push(Deletion { key, id, origin });
         }
         // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let order = Order::Delete(Delete { bucket, files });
-        let not_removed: Ids = expect_kind(self.index.append_once(order).await?)?;
-        // A file that is missing, or that was replaced meanwhile and has no condition, counts as deleted.
+        let deleted: Deleted = expect_kind(self.index.append_once(order).await?)?;
+        // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
+        let conflict = "somebody has replaced the file under If-Match at the same time, and it was not deleted: try again if it is to go";
+        let conflicts = deleted
+            .conflicts
+            .into_iter()
+            .map(|it| (it as usize, s3_error!(OperationAborted, "{conflict}")));
+        // A file that is missing, or that was replaced otherwise and has no condition, counts as deleted.
         let has_failed = |it: &usize| found[*it].file.is_some() && has_condition(&wanted[*it]);
-        let positions = not_removed.ids.into_iter().map(|it| it as usize);
-        Ok(positions.filter(has_failed).collect())
+        let positions = deleted.not_removed.into_iter().map(|it| it as usize);
+        let failed = positions
+            .filter(has_failed)
+            .map(|it| (it, precondition_failed()));
+        // If a file has both errors, the later one counts.
+        Ok(conflicts.chain(failed).collect())
     }
+}
+
+/// Gives the errors of a copy for which the client is not to blame a code after which it tries again. `has_condition`: the client has
+/// named a condition for the destination.
+fn copy_failed(mut error: S3Error, has_condition: bool) -> S3Error {
+    match error.code() {
+        // The source has broken off, and not the request.
+        S3ErrorCode::IncompleteBody => error.set_code(S3ErrorCode::InternalError),
+        S3ErrorCode::PreconditionFailed if !has_condition => {
+            let sentence =
+                "the file was replaced or deleted during the copy. Nothing was changed: try again";
+            return s3_error!(ServiceUnavailable, "{sentence}");
+        }
+        _ => {}
+    }
+    error
 }
 
 /// What a client hears about a copy.
@@ -340,7 +368,11 @@ fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
 }
 
 fn has_condition(wanted: &ObjectIdentifier) -> bool {
-    wanted.e_tag.is_some() || wanted.last_modified_time.is_some() || wanted.size.is_some()
+    let names_version = wanted.version_id.as_ref().is_some_and(|it| it != "null");
+    wanted.e_tag.is_some()
+        || wanted.last_modified_time.is_some()
+        || wanted.size.is_some()
+        || names_version
 }
 
 /// Whether this is the file that a client wants to remove.
