@@ -18,9 +18,9 @@ use crate::records::{self, BUCKET, FILE, Transaction, numbered};
 const SIGNERS_CHECKED: u32 = 1001;
 const _: () = assert!(SIGNERS_CHECKED <= crate::VERSION);
 
-/// From this version on, the index records that a file [`continues`](File::continues) another one.
-const ORIGINS_RECORDED: u32 = 1003;
-const _: () = assert!(ORIGINS_RECORDED <= crate::VERSION);
+/// From this version on, the index records [`File::continues`], and heeds [`Condition::date`] and the date of a deletion.
+const RACES_NOTICED: u32 = 1003;
+const _: () = assert!(RACES_NOTICED <= crate::VERSION);
 
 impl Transaction<'_> {
     pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {
@@ -120,7 +120,7 @@ impl Transaction<'_> {
             let is_same_file =
                 |file: &File| file.id == deletion.id || test_removes_rule!(DeleteById);
             match records::get::<File>(self.state, &key)? {
-                Some(file) if is_same_file(&file) => {
+                Some(file) if is_same_file(&file) && self.has_date(&file, deletion.date) => {
                     self.state.delete(&key)?;
                     // Its bytes stay on the disks for a while, for running downloads.
                     self.retire_file(&file)?;
@@ -316,7 +316,8 @@ impl Transaction<'_> {
             file.as_ref()
                 .is_some_and(|it| etag == "*" || etag == it.etag)
         };
-        if !condition.is.is_empty() && !file_matches(&condition.is) {
+        let has_date = file.iter().all(|it| self.has_date(it, condition.date));
+        if !condition.is.is_empty() && !(file_matches(&condition.is) && has_date) {
             let sentence =
                 "the file that the condition names is not there, and nothing was changed";
             return match file {
@@ -331,6 +332,11 @@ impl Transaction<'_> {
         Ok((key, file))
     }
 
+    /// See [`Condition::date`].
+    fn has_date(&self, file: &File, date: u64) -> bool {
+        date == 0 || date == file.date || self.version < RACES_NOTICED
+    }
+
     /// Puts the file `new`, which was written under `condition`, in the place of `old`.
     fn replace_file(
         &mut self,
@@ -339,7 +345,7 @@ impl Transaction<'_> {
         condition: &Condition,
         new: &mut File,
     ) -> IndexResult<()> {
-        let needs_old = !condition.is.is_empty() && self.version >= ORIGINS_RECORDED;
+        let needs_old = !condition.is.is_empty() && self.version >= RACES_NOTICED;
         new.continues = old.as_ref().filter(|_| needs_old).map_or(0, File::origin);
         if let Some(old) = old {
             self.retire_file(&old)?;

@@ -89,7 +89,7 @@ messages! {
         inline: Option<Bytes> = [bytes = "bytes", optional, tag = "7"],
         /// Set by the log: how many parts an upload had ([`Manifest`]). 0: the file came by one PUT, and its one part has the file's id.
         parts: u32 = [uint32, tag = "8"],
-        /// Set by the log if the file has replaced another one under `If-Match`: the [`File::origin`] of that one. 0: it has not.
+        /// Set by the log if the file has replaced another one under `If-Match`: the [`File::origin`] of that one. Always 0 before version 1003.
         continues: u64 = [uint64, tag = "9"],
     }
 
@@ -358,6 +358,8 @@ messages! {
         is: String = [string, tag = "1"],
         /// `If-None-Match` likewise.
         is_not: String = [string, tag = "2"],
+        /// With `is`: the file must also have this date. It gets another date, but no other ETag, when its headers are replaced. 0: any.
+        date: u64 = [uint64, tag = "3"],
     }
 
     /// A file whose bytes are on disks, or in it.
@@ -402,6 +404,8 @@ messages! {
         id: u64 = [uint64, tag = "2"],
         /// The [`File::origin`] of that file. 0: the sender does not ask for [`Deleted::conflicts`].
         origin: u64 = [uint64, tag = "3"],
+        /// As [`Condition::date`].
+        date: u64 = [uint64, tag = "4"],
     }
 
     /// An upload in parts begins.

@@ -42,6 +42,7 @@ use raft_client::shell_files;
 /// Without a verb it serves its node: scripts/cluster up 3 --serve defish
 #[derive(Debug, Parser)]
 #[command(name = "defish", version = config::version!())]
+#[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = format!("{}\n\n{}", verbs::EXAMPLES, shell_files::HELP))]
 struct CommandLine {
     #[command(flatten)]

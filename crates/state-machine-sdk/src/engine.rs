@@ -350,7 +350,7 @@ impl Engine {
             return Ok(None);
         }
         // A batch is only accepted when there is more room than its sync needs. So there is no room only if another
-        // program has filled the disk since.
+        // program has filled the disk since, or if short commands have changed very much.
         let (_, bytes) = self.unsynced_amount();
         self.machine.room_for(0, bytes - bytes / 4)?;
         Ok(Some(self.commits))

@@ -114,7 +114,7 @@ def files():
     assert copied["CopyObjectResult"]["ChecksumCRC32"] == crc32(b"123456789")
     # A copy onto itself gives a file another kind of checksum, or other metadata.
     in_place = {"Bucket": "one", "Key": "summed", "CopySource": "one/summed"}
-    refused("InvalidRequest", one.copy_object, **in_place, ChecksumAlgorithm="CRC32")
+    refused("InvalidRequest", one.copy_object, **in_place)
     refused("NotImplemented", one.copy_object, **in_place, MetadataDirective="REPLAEC")
     one.copy_object(**in_place, MetadataDirective="replace", Metadata={"who": "me"})
     one.copy_object(**in_place, ChecksumAlgorithm="SHA256")
@@ -243,6 +243,10 @@ def races():
         seen = at_once(write, functools.partial(copy, ChecksumAlgorithm=["CRC32", "SHA1"][turn % 2]))
         assert seen in [("ok", "ok"), ("ok", "ServiceUnavailable")], seen
         assert body(one.get_object(**lease)) == b"new"
+        # Whoever adds a checksum keeps the metadata that is there.
+        add_checksum = functools.partial(one.copy_object, **lease, CopySource="one/lease", ChecksumAlgorithm="SHA1")
+        seen = at_once(functools.partial(copy, Metadata={"who": "me"}), add_checksum)
+        assert seen[0] != "ok" or one.head_object(**lease)["Metadata"] == {"who": "me"}, seen
 
 
 def listings():
@@ -300,9 +304,8 @@ def uploads():
     assert one.complete_multipart_upload(**whole, MpuObjectSize=5, ChecksumSHA256=sum_of_sums)["ChecksumSHA256"] == f"{sum_of_sums}-1"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half")["UploadId"]
     only = one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="CRC32")
-    for kind in ("ChecksumCRC32", "ChecksumCRC32C"):
-        wrong = [{"PartNumber": 1, "ETag": only["ETag"], kind: crc32(b"other")}]
-        refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
+    wrong = [{"PartNumber": 1, "ETag": only["ETag"], "ChecksumCRC32": crc32(b"other")}]
+    refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
     # A client that has lost the answer asks again.
     for node in (one, other):
         done = node.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": only["ETag"]}]})
@@ -392,7 +395,10 @@ def refusals():
     assert send("PUT", "/one/c", {"x-amz-checksum-crc32": crc32(b"3"), "x-amz-checksum-crc32c": "AAAAAA=="}, b"3") == 400
     assert send("PUT", "/one/c", {"x-amz-checksum-sha512": "AAAA"}) == 501
     refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
-    assert post_form("c", **{"x-amz-server-side-encryption": "AES256"}) == 501
+    for field in [{"x-amz-server-side-encryption": "AES256"}, {"If-None-Match": "*"}, {"x-amz-object-lock-legal-hold": "ON"}]:
+        assert post_form("c", **field) == 501, field
+    # curl resumes an upload so.
+    assert send("PUT", "/one/c", {"Content-Range": "bytes 1-1/2"}, b"3") == 400
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
     assert post_form("dated", Expires="Tue, 01 Jan 2030 00:00:00 GMT") == 204

@@ -301,6 +301,16 @@ fn a_revoked_key_opens_nothing() {
 }
 
 #[test]
+fn an_option_of_the_server_does_not_let_a_verb_run() {
+    let files = Files::started(1);
+    let mut put = files.command(1, &["put", "/dev/null", "photos/cat"]);
+    assert!(put.env("CONFIG", "other.json").status().unwrap().success());
+    let refused = files.run(1, &["--check-config", "delete", "photos/cat"]);
+    assert_eq!(refused.status.code(), Some(2), "{refused:?}");
+    assert_eq!(files.says(1, &["ls", "photos/"]), "photos/cat\n");
+}
+
+#[test]
 fn no_key_is_made_for_a_bucket_without_a_name() {
     let files = Files::started(1);
     for bucket in ["", "s3://photos"] {

@@ -168,19 +168,30 @@ fn a_broken_download_goes_on_unless_the_file_was_replaced() {
     assert!(std::fs::read(&here).unwrap() == bytes);
 }
 
+/// The file is `123456789`, and its first answer breaks after three bytes.
 #[test]
-fn a_download_that_makes_no_progress_ends() {
+fn a_download_fails_unless_the_rest_of_the_same_file_comes() {
     let files = Files::started(1);
-    let mut heads = [
-        "200 \r\netag: \"1\"\r\ncontent-length: 9\r\n\r\n",
-        "206 \r\ncontent-length: 9\r\n\r\n",
-    ]
-    .into_iter();
-    let empty = proxy_with(&files, move |_| heads.next().map(Fault::Answer));
-    let output = run(&files, &empty, &["get", "photos/cat", "-"], Stdio::null());
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(said.matches("asking for the rest").count(), 1, "{said}");
-    assert_eq!(output.status.code(), Some(1));
+    let answer = |etag, range, length, bytes| {
+        format!(
+            "206 \r\netag: {etag}\r\ncontent-range: bytes {range}/9\r\ncontent-length: {length}\r\n\r\n{bytes}"
+        )
+    };
+    for (second, code) in [
+        (answer("a", "3-8", 6, "456789"), 0),
+        (answer("a", "3-8", 6, ""), 1),
+        (answer("a", "3-5", 3, "456"), 1),
+        (answer("a", "0-5", 6, "123456"), 1),
+        (answer("b", "3-8", 6, "XXXXXX"), 1),
+    ] {
+        let second: &str = second.leak();
+        let mut answers = ["200 \r\netag: a\r\ncontent-length: 9\r\n\r\n123", second].into_iter();
+        let cache = proxy_with(&files, move |_| answers.next().map(Fault::Answer));
+        let output = run(&files, &cache, &["get", "photos/cat", "-"], Stdio::null());
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(said.matches("asking for the rest").count(), 1, "{said}");
+        assert_eq!(output.status.code(), Some(code), "{second}: {said}");
+    }
 }
 
 /// Somebody else may have taken the lock between the two attempts.

@@ -129,7 +129,11 @@ fn holder(store: u64) -> Holder {
 
 fn condition(is: &str) -> Condition {
     let (is, is_not) = (is.into(), "other".into());
-    Condition { is, is_not }
+    Condition {
+        is,
+        is_not,
+        date: 0,
+    }
 }
 
 fn start(id: u64, cluster: &'static str) -> Order {
@@ -173,7 +177,7 @@ fn history() -> Vec<String> {
     let files = files.map(|(key, id)| Deletion {
         key: key.into(),
         id,
-        origin: 0,
+        ..Deletion::default()
     });
     let (bucket, files) = (path(""), files.into());
     log.order(0, Order::Delete(Delete { bucket, files }));
@@ -232,9 +236,40 @@ fn origins(log: &mut History) {
         };
         log.order(ticket, Order::PutFile(put));
     }
-    let (key, id, origin) = ("lease".into(), first, first + 1);
-    let (bucket, files) = (path(""), vec![Deletion { key, id, origin }]);
+    let (key, id, origin, date) = ("lease".into(), first, first + 1, 0);
+    let (bucket, files) = (
+        path(""),
+        vec![Deletion {
+            key,
+            id,
+            origin,
+            date,
+        }],
+    );
     log.order(0, Order::Delete(Delete { bucket, files }));
+    // A write and a deletion name a date that the file does not have. Only version 1002 carries them out.
+    for (ticket, version, id) in [(first + 3, 1003, first + 2), (first + 4, 1002, first + 4)] {
+        log.version = Some(version);
+        let mut put = PutFile {
+            path: path("lease"),
+            condition: condition("etag"),
+            file: file(4, Some("dogs")),
+            ..PutFile::default()
+        };
+        put.condition.date = 5;
+        log.order(ticket, Order::PutFile(put));
+        let (key, origin, date) = ("lease".into(), 6, 7);
+        let (bucket, files) = (
+            path(""),
+            vec![Deletion {
+                key,
+                id,
+                origin,
+                date,
+            }],
+        );
+        log.order(0, Order::Delete(Delete { bucket, files }));
+    }
 }
 
 fn files(log: &mut History) {

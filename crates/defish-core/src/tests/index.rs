@@ -39,7 +39,7 @@ fn put(world: &mut World, name: &str, is: &str, file: File) -> Reply {
     let (ticket, path) = (world.ticket(), world.path(name));
     let condition = Condition {
         is: is.to_owned(),
-        is_not: String::new(),
+        ..Condition::default()
     };
     let inline = Some(Bytes::from_static(b"cats"));
     let (size, etag) = (4, "e".to_owned());
@@ -77,8 +77,16 @@ fn a_deletion_conflicts_with_writes_that_would_have_failed_after_it() {
             found.ok().unwrap().file.unwrap()
         };
         let (found, last) = (write(&mut world, before), write(&mut world, between));
-        let (key, id, origin) = ("lease".into(), found.id, found.origin());
-        let (bucket, files) = (world.path(""), vec![Deletion { key, id, origin }]);
+        let (key, id, origin, date) = ("lease".into(), found.id, found.origin(), 0);
+        let (bucket, files) = (
+            world.path(""),
+            vec![Deletion {
+                key,
+                id,
+                origin,
+                date,
+            }],
+        );
         let expected = Deleted {
             not_removed: vec![0],
             conflicts: Vec::from_iter(is_conflict.then_some(0)),

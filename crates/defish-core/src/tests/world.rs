@@ -561,7 +561,11 @@ pub fn put_file(path: Path, is_not: &str, tag: u32, holders: Vec<Holder>) -> Ord
     };
     Order::PutFile(PutFile {
         path,
-        condition: Condition { is, is_not },
+        condition: Condition {
+            is,
+            is_not,
+            date: 0,
+        },
         file,
         checksums: vec![tag],
         holders,
@@ -573,6 +577,7 @@ pub fn delete(path: Path, id: u64) -> Order {
         key: path.key.clone(),
         id,
         origin: id,
+        date: 0,
     }];
     let bucket = Path {
         key: String::new(),
@@ -606,7 +611,11 @@ pub fn complete(of: UploadOf, is_not: &str, tag: u32) -> Complete {
     };
     Complete {
         of,
-        condition: Condition { is, is_not },
+        condition: Condition {
+            is,
+            is_not,
+            date: 0,
+        },
         parts: vec![part],
         etag: format!("{tag}-1"),
         ..Complete::default()

@@ -68,6 +68,11 @@ pub fn has_write_conditions(request: &Request) -> bool {
     names.iter().any(|name| request.header(name).is_some())
 }
 
+/// Whether such a request has a date that counts.
+pub fn has_date_condition(request: &Request) -> bool {
+    request.header(MUST_MATCH.date).is_some() && request.header(MUST_MATCH.etags).is_none()
+}
+
 /// Evaluates the conditions of a request that replaces or deletes `file`.
 ///
 /// # Errors
@@ -86,15 +91,20 @@ impl Node {
     /// The condition of a request that writes a file, as the log judges it.
     ///
     /// The log compares single ETags. A date or a list is judged here, by the file that is there now. Then the log makes sure that
-    /// the file still has the same ETag.
+    /// the file still has the same ETag, and the same date if that was judged.
     pub async fn write_condition(&self, request: &Request) -> S3Result<Condition> {
         let mut condition = etags(request);
         let has_list = condition.is.contains(',') || condition.is_not.contains(',');
-        if has_list || request.header(MUST_MATCH.date).is_some() {
+        if has_list || has_date_condition(request) {
             match self.index.find(&request.bucket, &request.key).await?.file {
                 Some(file) => {
                     check_write_conditions(request, &file)?;
                     (condition.is, condition.is_not) = (file.etag, String::new());
+                    condition.date = if has_date_condition(request) {
+                        file.date
+                    } else {
+                        0
+                    };
                 }
                 None => condition.is_not = "*".to_owned(),
             }
@@ -107,7 +117,11 @@ impl Node {
 fn etags(request: &Request) -> Condition {
     let etag = |name: &str| bare_etag(&request.header(name).unwrap_or_default()).to_owned();
     let (is, is_not) = (etag(MUST_MATCH.etags), etag(MUST_DIFFER.etags));
-    Condition { is, is_not }
+    Condition {
+        is,
+        is_not,
+        date: 0,
+    }
 }
 
 /// Whether the file matches these headers. `None`: the request has neither.

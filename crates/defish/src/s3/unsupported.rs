@@ -9,8 +9,10 @@ use super::conditions::bare_etag;
 use super::request::Request;
 
 /// How the headers of such features begin.
-const HEADER_PREFIXES: [&str; 5] = [
+const HEADER_PREFIXES: [&str; 7] = [
+    "x-amz-copy-source-server-side-encryption",
     "x-amz-grant-",
+    "x-amz-if-match-initiated-time",
     "x-amz-object-lock-",
     "x-amz-server-side-encryption",
     "x-amz-website-redirect-location",
@@ -59,6 +61,15 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         if name == "versionId" && value != "null" {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
         }
+    }
+    // Programs such as curl resume an upload so. The file would be replaced by its end.
+    if method == Method::PUT
+        && !request.has("uploadId")
+        && request.header("content-range").is_some()
+    {
+        let sentence =
+            "a PUT brings a whole file, and cannot have Content-Range. Nothing was changed";
+        return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
     if !method.is_safe() {
         refuse_empty_headers(request)?;

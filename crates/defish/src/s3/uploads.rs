@@ -189,22 +189,17 @@ fn number_and_etag(listed: &CompletedPart) -> UploadPart {
 /// The log compares the ETags again. But the right part could arrive in between, and the file would then get the checksum of a wrong one.
 fn uploaded_part(listed: &CompletedPart, uploaded: &[UploadPart]) -> S3Result<UploadPart> {
     let UploadPart { number, etag, .. } = number_and_etag(listed);
-    let listed_sums = [
-        ("crc32", &listed.checksum_crc32),
-        ("crc32c", &listed.checksum_crc32c),
-        ("crc64nvme", &listed.checksum_crc64nvme),
-        ("sha1", &listed.checksum_sha1),
-        ("sha256", &listed.checksum_sha256),
-    ];
-    let listed_sums = listed_sums.map(|(name, sum)| {
-        sum.as_ref()
-            .filter(|it| !it.is_empty())
-            .map(|it| format!("{name}={it}"))
-    });
-    // If the part has come with a checksum and the client lists only other kinds, none of them can be verified.
     let is_same = |part: &UploadPart| {
-        let is_unverified = part.checksum.is_empty() || listed_sums.iter().all(Option::is_none);
-        part.etag == etag && (is_unverified || listed_sums.contains(&Some(part.checksum.clone())))
+        let (name, sum) = part.checksum.split_once('=').unwrap_or_default();
+        let listed_sum = match name {
+            "crc32" => &listed.checksum_crc32,
+            "crc32c" => &listed.checksum_crc32c,
+            "crc64nvme" => &listed.checksum_crc64nvme,
+            "sha1" => &listed.checksum_sha1,
+            "sha256" => &listed.checksum_sha256,
+            _ => &None,
+        };
+        part.etag == etag && listed_sum.iter().all(|it| it.is_empty() || it == sum)
     };
     let sentence = "has not come, or has another ETag or checksum. Nothing was changed";
     match uploaded.binary_search_by_key(&number, |it| it.number) {

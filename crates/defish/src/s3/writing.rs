@@ -7,8 +7,7 @@ use std::time::SystemTime;
 use axum::http::HeaderMap;
 use defish_core::limits::{PARTS, RECORDS};
 use defish_core::model::{
-    Condition, Delete, Deleted, Deletion, File, Found, Named, Order, Path, Question,
-    ReplaceHeaders, Role, Why,
+    Delete, Deleted, Deletion, File, Found, Named, Order, Path, Question, ReplaceHeaders, Role, Why,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
@@ -16,7 +15,9 @@ use s3s::dto::{self, ETag, ObjectIdentifier, PostObjectInput, PostObjectOutput, 
 use s3s::{Body, S3, S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
-use super::conditions::{check_write_conditions, has_write_conditions, precondition_failed};
+use super::conditions::{
+    check_write_conditions, has_date_condition, has_write_conditions, precondition_failed,
+};
 use super::finding::{download, outside_of_file};
 use super::headers::{checksums, headers_to_keep, set, whole_seconds, with_header};
 use super::request::{Request, Response, split_path, upload_id};
@@ -43,9 +44,15 @@ impl S3 for Node {
             let sentence = "the field key must have the whole name, and no ${filename}";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        let lock = form.object_lock_mode.map(|it| it.as_str().into());
-        let encryption = form.server_side_encryption.map(|it| it.as_str().into());
-        let encryption = encryption.or(form.sse_customer_algorithm);
+        let has_condition = form.if_match.or(form.if_none_match).is_some();
+        let has_lock =
+            form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
+        let has_encryption =
+            form.server_side_encryption.is_some() || form.sse_customer_algorithm.is_some();
+        if has_condition || has_lock || has_encryption || form.write_offset_bytes.is_some() {
+            let sentence = "a form cannot have a condition, a lock, encryption or an offset. Nothing was stored";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
         // The library has parsed this date. If the field is missing, the header is empty, and is not kept.
         let mut expires = Vec::new();
         let _ = (form.expires).map(|it| it.format(TimestampFormat::HttpDate, &mut expires));
@@ -63,8 +70,6 @@ impl S3 for Node {
             ("x-amz-checksum-crc64nvme", form.checksum_crc64nvme),
             ("x-amz-checksum-sha1", form.checksum_sha1),
             ("x-amz-checksum-sha256", form.checksum_sha256),
-            ("x-amz-object-lock-mode", lock),
-            ("x-amz-server-side-encryption", encryption),
             ("x-amz-tagging", form.tagging),
         ] {
             value.iter().for_each(|it| set(&mut headers, name, it));
@@ -157,7 +162,8 @@ impl Node {
 
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
     /// are three cases. A part of a multipart upload (`put.upload` is not 0) may take a range of the source. A copy of a file onto
-    /// itself only replaces its headers, unless the client wants another kind of checksum. Any other copy gets the source's headers, unless the client gives new ones.
+    /// itself only replaces its headers, unless the client asks for a new checksum. Any other copy gets the source's headers, unless
+    /// the client gives new ones.
     async fn copy(&self, request: &Request, source: &str, mut put: Put) -> Response {
         let (from, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
@@ -169,23 +175,28 @@ impl Node {
         let found = self.find(&mut from).await?;
         let mut source = self.begin_reading(request, "x-amz-copy-source-", &from, found)?;
         let (is_part, source_checksums) = (put.upload != 0, checksums(&source.file));
-        let in_small_letters = |name| request.header(name).map(|it| it.to_lowercase());
-        let has_new_headers =
-            in_small_letters("x-amz-metadata-directive") == Some("replace".into());
-        let mut algorithm = in_small_letters("x-amz-checksum-algorithm");
+        let has_new_headers = request
+            .header("x-amz-metadata-directive")
+            .is_some_and(|it| it.eq_ignore_ascii_case("REPLACE"));
+        let mut algorithm = request
+            .header("x-amz-checksum-algorithm")
+            .map(|it| it.to_lowercase());
         // The source's kind of checksum is the end of the name of its header.
         let source_header = source_checksums.keys().find(|it| *it != CHECKSUM_TYPE);
         let source_algorithm = source_header.map(|it| it.replace(CHECKSUM_PREFIX, ""));
         let is_in_place = !is_part && from == put.path;
-        let has_condition = put.condition != Condition::default();
+        let keeps_checksum =
+            algorithm.is_none() || has_new_headers && algorithm == source_algorithm;
+        let takes_any_etag = ["", "*"].contains(&&*put.condition.is);
+        let has_condition = !takes_any_etag || !put.condition.is_not.is_empty();
         let explain = |error| copy_failed(error, has_condition);
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
                 source.range = copied_range(&range, source.file.size)?;
             }
-        } else if is_in_place && (algorithm.is_none() || algorithm == source_algorithm) {
+        } else if is_in_place && keeps_checksum {
             if !has_new_headers {
-                let sentence = "a file can be copied to itself only with other metadata, or another kind of checksum";
+                let sentence = "a file can be copied to itself only with other metadata, or for a new checksum";
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
             // The bytes stay the same, so their checksums stay too.
@@ -207,9 +218,12 @@ impl Node {
                 .retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
         }
         put.file.size = source.range.end - source.range.start;
-        // The old bytes must not replace a file that somebody writes meanwhile.
-        if is_in_place && ["", "*"].contains(&&*put.condition.is) {
+        // The old bytes and headers must not replace what somebody writes meanwhile.
+        if is_in_place && takes_any_etag {
             put.condition.is.clone_from(&source.file.etag);
+        }
+        if is_in_place {
+            put.condition.date = source.file.date;
         }
         if is_part && algorithm.is_none() {
             let upload = upload_of(request, put.path.clone())?;
@@ -233,10 +247,13 @@ impl Node {
             .as_ref()
             .filter(|_| has_write_conditions(request));
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
+        let judged_date = judged
+            .filter(|_| has_date_condition(request))
+            .map(|it| whole_seconds(it.date));
         let wanted = ObjectIdentifier {
             key: request.key.clone(),
             e_tag: judged.map(|file| ETag::Strong(file.etag.clone())),
-            last_modified_time: date.map(|it| SystemTime::from(it).into()),
+            last_modified_time: date.map(SystemTime::from).or(judged_date).map(Into::into),
             size: request.parse_header("x-amz-if-match-size")?,
             version_id: None,
         };
@@ -300,14 +317,20 @@ impl Node {
             let file = file.as_ref().filter(|file| meets_condition(wanted, file));
             // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
             let (id, origin) = file.map_or((0, 0), |file| (file.id, file.origin()));
-            let key = wanted.key.clone();
-            files.push(Deletion { key, id, origin });
+            let dated = file.filter(|_| wanted.last_modified_time.is_some());
+            let (key, date) = (wanted.key.clone(), dated.map_or(0, |file| file.date));
+            files.push(Deletion {
+                key,
+                id,
+                origin,
+                date,
+            });
         }
         // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let order = Order::Delete(Delete { bucket, files });
         let deleted: Deleted = expect_kind(self.index.append_once(order).await?)?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
-        let conflict = "somebody has replaced the file under If-Match at the same time, and it was not deleted: try again if it is to go";
+        let conflict = "a write that needed the file has replaced it just now, and it was not deleted: try again if you still want to delete it";
         let conflicts = deleted
             .conflicts
             .into_iter()
@@ -323,8 +346,8 @@ impl Node {
     }
 }
 
-/// Gives the errors of a copy for which the client is not to blame a code after which it tries again. `has_condition`: the client has
-/// named a condition for the destination.
+/// If a copy fails and the client is not to blame, gives the error a code after which clients try again. `has_condition`: the client
+/// has named a condition that an existing destination can fail.
 fn copy_failed(mut error: S3Error, has_condition: bool) -> S3Error {
     match error.code() {
         // The source has broken off, and not the request.
@@ -368,11 +391,13 @@ fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
 }
 
 fn has_condition(wanted: &ObjectIdentifier) -> bool {
-    let names_version = wanted.version_id.as_ref().is_some_and(|it| it != "null");
-    wanted.e_tag.is_some()
-        || wanted.last_modified_time.is_some()
-        || wanted.size.is_some()
-        || names_version
+    let (etag, date) = (&wanted.e_tag, &wanted.last_modified_time);
+    etag.is_some() || date.is_some() || wanted.size.is_some() || names_other_version(wanted)
+}
+
+/// The only version that a file has is called `null`.
+fn names_other_version(wanted: &ObjectIdentifier) -> bool {
+    !matches!(wanted.version_id.as_deref(), None | Some("" | "null"))
 }
 
 /// Whether this is the file that a client wants to remove.
@@ -382,5 +407,5 @@ fn meets_condition(wanted: &ObjectIdentifier, file: &File) -> bool {
     etag.is_none_or(|it| ["*", &file.etag].contains(&it.value()))
         && date.is_none_or(|it| *it == dto::Timestamp::from(whole_seconds(file.date)))
         && size.is_none_or(|it| it == Ok(file.size))
-        && wanted.version_id.as_ref().is_none_or(|it| it == "null")
+        && !names_other_version(wanted)
 }

@@ -144,6 +144,7 @@ async fn write(Download { s3, path, answer }: Download<'_>, file: &mut File) -> 
         checksum.iter_mut().for_each(|(sum, _)| sum.add(&piece));
         file.write_all(&piece).await?;
     }
+    ensure!(size.is_none_or(|it| it == progress.done), "{broke_off}");
     ensure!(
         checksum.is_none_or(|(sum, promised)| sum.text() == promised),
         "the bytes were damaged on their way, and have another checksum: try again, or try another node"
@@ -169,6 +170,14 @@ async fn rest_of_file(s3: &Remote, path: &str, etag: &str, from: u64) -> Result<
     let answer = retry_idempotent(ask)
         .await
         .context("the download broke off")?;
+    // A cache in front of the node may answer with other bytes, and not every file has a checksum that would show it.
+    let header = |name| answer.headers().get(name).and_then(|it| it.to_str().ok());
+    let begins_right =
+        header("content-range").is_some_and(|it| it.starts_with(&format!("bytes {from}-")));
+    ensure!(
+        begins_right && header("etag") == Some(etag),
+        "the download broke off, and other bytes came than its rest: try again"
+    );
     Ok(answer.into_body().into_data_stream())
 }
 

@@ -5,11 +5,11 @@ use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Buckets, List, Listed, Listing, Part, Question};
+use defish_core::model::{Buckets, List, Listed, Listing, Part, Question, Why};
 
 use super::{printable, remote::bare_name};
 use crate::health::Health;
-use crate::index::{IndexClient, part_ids};
+use crate::index::{IndexClient, IndexError, part_ids};
 
 /// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
 pub async fn ls(index: &IndexClient, remote: &str) -> Result<()> {
@@ -111,7 +111,14 @@ async fn print_files_with(index: &IndexClient, wanted: impl Fn(&Part) -> bool) -
     let Buckets { buckets } = index.query(Question::Buckets(())).await?;
     for bucket in buckets.into_keys() {
         let print = async |page: Listing| print_page(index, &bucket, page.files, &wanted).await;
-        for_each_page(index, &bucket, "", "", print).await?;
+        match for_each_page(index, &bucket, "", "", print).await {
+            // Somebody has deleted it meanwhile.
+            Err(error)
+                if error
+                    .downcast_ref()
+                    .is_some_and(|it: &IndexError| it.is(Why::NoSuchBucket)) => {}
+            listed => listed?,
+        }
     }
     Ok(())
 }

@@ -70,8 +70,11 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     // An unreachable store is taken as gone for ever. One that still runs stays listed, because the entry holds the mark that
     // keeps new copies away from it.
     if is_away {
-        let forgotten = index.append(set_status(Going::Forgotten)).await;
-        forgotten.map_err(still_leaving)?;
+        match index.append(set_status(Going::Forgotten)).await {
+            // It is off the list already, for example by a second `defish leave`.
+            Ok(_) | Err(IndexError::Refused(_)) => {}
+            Err(error) => return Err(still_leaving(error)),
+        }
         let warning = "If it starts again, it joins again and takes files";
         return Ok(writeln!(
             stdout(),
