@@ -6,6 +6,8 @@ mod access;
 mod checks;
 mod chunks;
 mod conditions;
+mod copying;
+mod deleting;
 mod finding;
 mod headers;
 mod lists;

@@ -1,0 +1,131 @@
+//! Copies a file, or some of its bytes, within the store.
+
+use defish_core::model::{Named, Order, ReplaceHeaders, Role};
+use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
+
+use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
+use super::finding::{download, outside_of_file};
+use super::request::{Request, Response, split_path};
+use super::{headers::checksums, storing::Put, uploads::upload_of, xml::Xml};
+use crate::{index::expect_kind, node::Node};
+
+impl Node {
+    /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
+    /// are three cases. A copy of a file onto itself only replaces its headers, unless the client asks for a new checksum. A part of a
+    /// multipart upload (`put.upload` is not 0) may take a range of the source. Any other copy gets the source's headers, unless the
+    /// client gives new ones.
+    pub async fn copy(&self, request: &Request, source: &str, mut put: Put) -> Response {
+        let (from, "null") = source.split_once("?versionId=").unwrap_or((source, "null")) else {
+            return Err(s3_error!(NoSuchVersion, "files have no versions here"));
+        };
+        // As in S3, a plus sign stands for a space here.
+        let (bucket, key) = split_path(&from.replace('+', " "));
+        let allowed = self.authorize(&request.http, Role::Reader, &bucket, &key);
+        let mut from = allowed.await?;
+        let found = self.find(&mut from).await?;
+        let mut source = self.begin_reading(request, "x-amz-copy-source-", &from, found)?;
+
+        let header = |name| request.header(name).map(|it| it.to_lowercase());
+        let has_new_headers = header("x-amz-metadata-directive") == Some("replace".into());
+        let mut algorithm = header("x-amz-checksum-algorithm");
+        let (is_part, old_sums) = (put.upload != 0, checksums(&source.file));
+        // The source's kind of checksum is the end of the name of its header.
+        let old_algorithm = old_sums.keys().find(|it| *it != CHECKSUM_TYPE);
+        let old_algorithm = old_algorithm.map(|it| it.replace(CHECKSUM_PREFIX, ""));
+        let takes_any_etag = ["", "*"].contains(&&*put.condition.is);
+        let has_condition = !takes_any_etag || !put.condition.is_not.is_empty();
+        let explain = |error| copy_failed(error, has_condition);
+        if !is_part && from == put.path {
+            if has_new_headers && (algorithm.is_none() || algorithm == old_algorithm) {
+                // The bytes stay the same, so their checksums stay too.
+                put.file.headers.extend(old_sums);
+                let replaced = self.replace_headers(source.file.id, put).await;
+                return replaced.map_err(explain);
+            }
+            if algorithm.is_none() {
+                let sentence = "a file can be copied to itself only with other metadata, or for a new checksum";
+                return Err(s3_error!(InvalidRequest, "{sentence}"));
+            }
+            // The old bytes and headers must not replace what somebody writes meanwhile.
+            put.condition.date = source.file.date;
+            if takes_any_etag {
+                put.condition.is.clone_from(&source.file.etag);
+            }
+        }
+        if is_part {
+            if let Some(range) = request.header("x-amz-copy-source-range") {
+                source.range = copied_range(&range, source.file.size)?;
+            }
+            if algorithm.is_none() {
+                let upload = upload_of(request, put.path.clone())?;
+                algorithm = self.checksum_of_upload(upload).await?;
+            }
+        } else if !has_new_headers {
+            // Take the source's headers without its checksums, which are computed again below.
+            put.file.headers = std::mem::take(&mut source.file.headers);
+            put.file.headers.retain(|it, _| !old_sums.contains_key(it));
+        }
+        put.file.size = source.range.end - source.range.start;
+        let checks = Checks::computing(&algorithm.or(old_algorithm).unwrap_or_default());
+        request.wait_for_turn(source.file.size).await?;
+        let stored = self.store(put, download(source).await?, checks).await;
+        let (named, checksum) = stored.map_err(explain)?;
+        copy_response(is_part, &named, &checksum)
+    }
+
+    /// Gives the file with this `id` the headers of `put`, if it is still at that path.
+    async fn replace_headers(&self, id: u64, put: Put) -> Response {
+        let command = Order::ReplaceHeaders(ReplaceHeaders {
+            path: put.path,
+            condition: put.condition,
+            id,
+            headers: put.file.headers,
+        });
+        let named = expect_kind(self.index.append_once(command).await?)?;
+        copy_response(false, &named, "")
+    }
+}
+
+/// If a copy fails and the client is not to blame, gives the error a code after which clients try again. `has_condition`: the client
+/// has named a condition that an existing destination can fail.
+fn copy_failed(mut error: S3Error, has_condition: bool) -> S3Error {
+    match error.code() {
+        // The source has broken off, and not the request.
+        S3ErrorCode::IncompleteBody => error.set_code(S3ErrorCode::InternalError),
+        S3ErrorCode::PreconditionFailed if !has_condition => {
+            let sentence =
+                "somebody has changed the file during the copy. Nothing was stored: try again";
+            return s3_error!(ServiceUnavailable, "{sentence}");
+        }
+        _ => {}
+    }
+    error
+}
+
+/// What a client hears about a copy.
+fn copy_response(is_part: bool, Named { date, etag, .. }: &Named, checksum: &str) -> Response {
+    let element = match is_part {
+        true => "CopyPartResult",
+        false => "CopyObjectResult",
+    };
+    Xml::response(element, |xml| {
+        xml.add_date_and_etag(*date, etag);
+        xml.add_checksums(as_header(checksum));
+    })
+}
+
+/// The bytes that a copy takes out of a file of this size.
+fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
+    let Ok(dto::Range::Int {
+        first,
+        last: Some(last),
+    }) = dto::Range::parse(range)
+    else {
+        return Err(s3_error!(
+            InvalidArgument,
+            "the range is written bytes=FIRST-LAST"
+        ));
+    };
+    let outside = || outside_of_file(size);
+    (last < size).then(|| first..last + 1).ok_or_else(outside)
+}

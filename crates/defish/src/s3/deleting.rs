@@ -1,0 +1,151 @@
+//! Deletes one file, or many at once.
+
+use std::{collections::BTreeMap, time::SystemTime};
+
+use defish_core::limits::RECORDS;
+use defish_core::model::{Delete, Deleted, Deletion, File, Found, Order, Path};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use httpdate::HttpDate;
+use s3s::dto::{self, ETag, ObjectIdentifier};
+use s3s::{S3Error, S3Result, s3_error};
+
+use super::conditions::{
+    check_write_conditions, has_date_condition, has_write_conditions, precondition_failed,
+};
+use super::request::{Request, Response};
+use super::{checks::Checks, headers::whole_seconds, xml::Xml};
+use crate::{index::expect_kind, node::Node};
+
+/// How many files of one request are looked for at the same time.
+const PARALLEL_LOOKUPS: usize = 32;
+
+impl Node {
+    /// Removes the file that was found at a path.
+    pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
+        if let Some(file) = &found.file {
+            check_write_conditions(request, file)?;
+        }
+        // With a condition, the request also fails if the file is replaced before the command runs.
+        let judged = found
+            .file
+            .as_ref()
+            .filter(|_| has_write_conditions(request));
+        let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
+        let judged_date = judged
+            .filter(|_| has_date_condition(request))
+            .map(|it| whole_seconds(it.date));
+        let wanted = ObjectIdentifier {
+            key: request.key.clone(),
+            e_tag: judged.map(|file| ETag::Strong(file.etag.clone())),
+            last_modified_time: date.map(SystemTime::from).or(judged_date).map(Into::into),
+            size: request.parse_header("x-amz-if-match-size")?,
+            version_id: None,
+        };
+        let mut failed = self.delete(path, &[wanted], &[found]).await?;
+        failed.remove(&0).map_or(Ok(()), Err)
+    }
+
+    /// Answers S3's DeleteObjects: removes the files that the request's body lists. The response says for each file that it is
+    /// deleted, or why it stays. With `quiet`, the response has only the failures.
+    pub async fn delete_many(&self, request: &mut Request, bucket: Path) -> Response {
+        // A name that was damaged on its way may be that of another file.
+        let http = &request.http;
+        let mut checks = Checks::new(http.headers.clone(), http.trailing_headers.clone());
+        checks.add(&request.body().await?);
+        checks.finish()?;
+        let wanted: dto::Delete = request.xml().await?;
+        if wanted.objects.len() > RECORDS {
+            let sentence = format!("one request deletes at most {RECORDS} files");
+            return Err(s3_error!(MalformedXML, "{sentence}"));
+        }
+        let names = wanted.objects.iter().map(|it| &it.key);
+        let lookups = Vec::from_iter(names.map(|it| self.index.find(&bucket.bucket, it)));
+        let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
+        let found: Vec<Found> = lookups.try_collect().await?;
+        let failed = self.delete(bucket, &wanted.objects, &found).await?;
+        Xml::response("DeleteResult", |xml| {
+            for (position, file) in wanted.objects.iter().enumerate() {
+                let element = match failed.contains_key(&position) {
+                    true => "Error",
+                    false if wanted.quiet == Some(true) => continue,
+                    false => "Deleted",
+                };
+                xml.group(element, |xml| {
+                    xml.add("Key", &file.key);
+                    xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
+                    if let Some(error) = failed.get(&position) {
+                        xml.add("Code", error.code().as_str());
+                        xml.add("Message", error.message().unwrap_or_default());
+                    }
+                });
+            }
+        })
+    }
+
+    /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. `found` has the lookup of each. One
+    /// Raft command names the ids that were found, so that a file which is written in between is not deleted. Returns the errors of
+    /// the files that stay, by their positions in `wanted`.
+    async fn delete(
+        &self,
+        mut bucket: Path,
+        wanted: &[ObjectIdentifier],
+        found: &[Found],
+    ) -> S3Result<BTreeMap<usize, S3Error>> {
+        // If none of the files exists, there is nothing to commit.
+        if found.iter().all(|it| it.file.is_none()) {
+            return Ok(BTreeMap::new());
+        }
+        bucket.key.clear();
+        let mut files = Vec::new();
+        for (wanted, Found { file, .. }) in wanted.iter().zip(found) {
+            let file = file.as_ref().filter(|file| meets_condition(wanted, file));
+            // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
+            let (id, origin) = file.map_or((0, 0), |file| (file.id, file.origin()));
+            let dated = file.filter(|_| wanted.last_modified_time.is_some());
+            let (key, date) = (wanted.key.clone(), dated.map_or(0, |file| file.date));
+            files.push(Deletion {
+                key,
+                id,
+                origin,
+                date,
+            });
+        }
+        // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
+        let order = Order::Delete(Delete { bucket, files });
+        let deleted: Deleted = expect_kind(self.index.append_once(order).await?)?;
+        // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
+        let conflict = "a write that needed the file has replaced it just now, and it was not deleted: try again if you still want to delete it";
+        let conflicts = deleted
+            .conflicts
+            .into_iter()
+            .map(|it| (it as usize, s3_error!(OperationAborted, "{conflict}")));
+        // A file that is missing, or that was replaced otherwise and has no condition, counts as deleted.
+        let has_failed = |it: &usize| found[*it].file.is_some() && has_condition(&wanted[*it]);
+        let positions = deleted.not_removed.into_iter().map(|it| it as usize);
+        let failed = positions
+            .filter(has_failed)
+            .map(|it| (it, precondition_failed()));
+        // If a file has both errors, the later one counts.
+        Ok(conflicts.chain(failed).collect())
+    }
+}
+
+fn has_condition(wanted: &ObjectIdentifier) -> bool {
+    let (etag, date) = (&wanted.e_tag, &wanted.last_modified_time);
+    etag.is_some() || date.is_some() || wanted.size.is_some() || names_other_version(wanted)
+}
+
+/// The only version that a file has is called `null`.
+fn names_other_version(wanted: &ObjectIdentifier) -> bool {
+    !matches!(wanted.version_id.as_deref(), None | Some("" | "null"))
+}
+
+/// Whether this is the file that a client wants to remove.
+fn meets_condition(wanted: &ObjectIdentifier, file: &File) -> bool {
+    let (etag, date) = (wanted.e_tag.as_ref(), wanted.last_modified_time.as_ref());
+    let size = wanted.size.map(u64::try_from);
+    etag.is_none_or(|it| ["*", &file.etag].contains(&it.value()))
+        && date.is_none_or(|it| *it == dto::Timestamp::from(whole_seconds(file.date)))
+        && size.is_none_or(|it| it == Ok(file.size))
+        && !names_other_version(wanted)
+}
