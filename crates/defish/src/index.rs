@@ -110,9 +110,12 @@ impl LocalState {
         match self.state.read(|keys| Defish.query(keys, &query)) {
             Ok(Outcome::Ok(answer)) => decode(ResultKind::Ok, &answer),
             Ok(_) => Err(refused("this node does not know its own question")),
-            Err(error) => Err(IndexError::NoAnswer(format!(
-                "this node cannot read its state: {error}. Nothing was changed: try another node"
-            ))),
+            // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
+            Err(error) => {
+                tracing::error!("this node cannot read its state: {error}");
+                let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";
+                Err(IndexError::NoAnswer(sentence.to_owned()))
+            }
         }
     }
 }

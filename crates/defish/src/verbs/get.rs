@@ -57,7 +57,7 @@ pub async fn run(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     }
     if let Some(mut file) = direct {
         let written = write(download, &mut file).await;
-        return written.with_context(|| format!("{} did not get the whole file", local.display()));
+        return written.with_context(|| format!("{local:?} did not get the whole file"));
     }
     // A link stays, and the file behind it is replaced.
     let local = &local.canonicalize().unwrap_or_else(|_| local.to_owned());
