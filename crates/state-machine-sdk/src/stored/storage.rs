@@ -414,8 +414,8 @@ impl Stored {
         bytes: usize,
     ) -> Result<u64, StorageError> {
         // `written` counts the bytes that commits have added; the more they are, the more compaction is due later. Some frames of this
-        // file may still be only in memory, so write them before reading. `None`: no file precedes this one.
-        files.written += part.write(None)?;
+        // file may still be only in memory, so write them before reading.
+        files.written += part.write()?;
         let frames = part.read_frames(files.cleaned_up_to, bytes)?;
         // Live values are left in this file, so a frame must follow.
         if frames.is_empty() {

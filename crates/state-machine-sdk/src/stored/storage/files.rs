@@ -71,12 +71,7 @@ impl Files {
     /// # Errors
     /// When the disk refuses.
     pub fn write(&self, parts: &[Arc<Part>]) -> Result<u64, StorageError> {
-        let (mut bytes, mut before) = (0, None);
-        for part in parts {
-            bytes += part.write(before)?;
-            before = Some(&**part);
-        }
-        Ok(bytes)
+        parts.iter().map(|part| part.write()).sum()
     }
 
     /// Writes these parts. From then on they are the state, and all others are removed.
@@ -100,6 +95,13 @@ impl Files {
         if listed == self.listed {
             return Ok(());
         }
+        // Only the last part in the list may have a torn end. So those that get a successor now must be complete, with their heads.
+        let mut older = parts
+            .iter()
+            .rev()
+            .skip(1)
+            .filter(|it| it.number + 1 >= self.listed.end);
+        older.try_for_each(|part| part.sync())?;
         // The parts must survive a power cut before the list names them.
         sync_folder(&*self.disk)?;
         // If this fails, the list may be the old one or the new one. So the parts of both must stay.

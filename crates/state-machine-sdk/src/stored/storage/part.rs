@@ -255,17 +255,14 @@ impl Part {
 
     /// Writes the *frames* (commits) that wait in memory to this append-only data file, and returns their size. It writes in pieces
     /// with a sync after each, so that the Raft log on the same disk never waits for one long sync. The first call creates the file.
-    /// `before` is the previous data file, if there is one.
     ///
     /// # Errors
     /// The disk fails or is full. After a failure, written data may be lost, and nothing more may be written (rule: failed sync).
     /// Only after the error `no_room` may the call be repeated.
-    pub fn write(&self, before: Option<&Self>) -> Result<u64, StorageError> {
+    pub fn write(&self) -> Result<u64, StorageError> {
         // Frames that are added during this call wait for the next one.
         let end = self.end();
         if self.file.get().is_none() {
-            // Only the last file may have a torn end, so the one before must be complete on the disk first.
-            before.map_or(Ok(()), Self::sync)?;
             let file = self.disk.create(&name_of(self.number), FIRST_FRAME.into());
             let file = self.with_path("create", file)?;
             self.file.get_or_init(|| file);
@@ -350,7 +347,11 @@ impl Part {
         self.with_path("write", self.file()?.write_at(offset.into(), bytes))
     }
 
-    fn sync(&self) -> Result<(), StorageError> {
+    /// Syncs the file, and so the head that [`Part::write`] has written last.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn sync(&self) -> Result<(), StorageError> {
         self.with_path("sync", self.file()?.sync())
     }
 

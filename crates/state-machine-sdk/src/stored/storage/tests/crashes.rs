@@ -303,6 +303,29 @@ fn a_write_that_fails_while_room_is_made_fails_the_next_sync() {
     store.sync().unwrap_err();
 }
 
+/// The cleaning makes the second file, and finds the disk full. Then a sync lists both files.
+#[test]
+fn a_file_is_complete_before_the_list_names_the_next_one() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk).unwrap();
+    commit(&store, 1, &format!("PUT a {}", "v".repeat(20_000)));
+    store.sync().unwrap();
+    commit(&store, 2, "PUT a small");
+    disk.inject(Fault {
+        operation: Operation::Write,
+        after: 1,
+        error: ErrorKind::StorageFull,
+        written: 0,
+    });
+    store.tidy().unwrap();
+    assert_eq!(parts(&disk).len(), 2);
+    store.sync().unwrap();
+    let expected = whole(&store);
+    drop(store);
+    disk.crash_losing_all_unsynced();
+    assert_eq!(whole(&open(&disk).unwrap()), expected);
+}
+
 /// Another program may fill the disk after the SDK has looked.
 #[test]
 fn a_sync_without_room_loses_nothing_and_the_next_one_writes_it() {
