@@ -24,7 +24,7 @@ pub(super) fn in_order(
 
 /// Reorders a command line so that clap parses it without ambiguity: the program, the subcommand (`verb`), all flags, `--`, and
 /// the positional arguments (`words`). For example, `PUT k v --timeout 3s` becomes `put --timeout 3s -- k v`. `root` is clap's
-/// description of all subcommands. `None` if the subcommand is missing, unknown, or `help`.
+/// description of all subcommands. `None` if the subcommand is missing, unknown, or `help`, or would take an unknown flag before it for text.
 ///
 /// Some subcommands end with a free *text* of many words, such as the value of a PUT. Something that looks like a flag in the
 /// middle of that text belongs to the text. It is a flag only before the first word of the text, or after the last one.
@@ -83,6 +83,16 @@ fn sorted(root: &Command, arguments: &[OsString]) -> Option<Vec<OsString>> {
             }
             command = command.find_subcommand(&name)?;
             verb.push(name);
+            // Behind a verb such as `entry`, an unknown flag would become a part of the text.
+            let is_unknown = |it: &OsString| {
+                it.as_encoded_bytes().starts_with(b"-") && flag_of(command, it).is_none()
+            };
+            if flags
+                .iter()
+                .any(|it| is_unknown(it) && is_positional_with_hyphen(command, 0, it))
+            {
+                return None;
+            }
         } else {
             words.push(word.clone());
         }
@@ -277,6 +287,9 @@ mod tests {
             ("r PUT k df -h", "r put -- k df -h"),
             ("r put -h", "r put -h"),
             ("r entry -h", "r entry -h"),
+            ("r --dry-run entry x", "r --dry-run entry x"),
+            ("r --stale entry x", "r --stale entry x"),
+            ("r --stale query x", "r query --stale -- x"),
             ("r PUT k -- --stdin", "r put -- k --stdin"),
             ("r PUT k git checkout -- f", "r put -- k git checkout -- f"),
             ("r PUT k a --timeout 3 b", "r put -- k a --timeout 3 b"),
