@@ -358,7 +358,8 @@ messages! {
         is: String = [string, tag = "1"],
         /// `If-None-Match` likewise.
         is_not: String = [string, tag = "2"],
-        /// With `is`: the file must also have this date. It gets another date, but no other ETag, when its headers are replaced. 0: any.
+        /// With `is`: the file must also have this date. New headers give it a new date, but no new ETag. 0: any date. While the
+        /// date of the log stands still, because clocks were set back, this notices nothing.
         date: u64 = [uint64, tag = "3"],
     }
 

@@ -119,11 +119,12 @@ impl Health {
         let mut copies_short = absent.values().sum::<u64>().max(index.damaged);
         let mut warnings = firewall_warnings(&trusted_reports, &store_rows);
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
-        let last_report = stores.iter().map(|it| it.heard).max().unwrap_or(0);
+        // All stores may be silent, and the clock of this machine may be behind.
+        let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
         for (store, row) in stores.iter().zip(&store_rows) {
             // The first entries of a new cluster have no date.
-            if !row.is_away && store.heard > 0 && last_report - store.heard > SILENCE_MAX_MS {
-                let advice = "has not reported for an hour, and repairs nothing: read its log";
+            if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
+                let advice = "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
                 warnings.push(format!("{} {advice}", store.node));
             }
         }
@@ -542,6 +543,8 @@ mod tests {
             look.len() == 1 && look[0].contains("has not reported"),
             "{look:?}"
         );
+        let later = Health::at(4 * SILENCE_MAX_MS / 1000, &index, &stores);
+        assert_eq!(later.look.len(), 5, "all are silent");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
 use defish_core::Defish;
@@ -112,7 +112,8 @@ impl LocalState {
             Ok(_) => Err(refused("this node does not know its own question")),
             // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
             Err(error) => {
-                tracing::error!("this node cannot read its state: {error}");
+                static LOGGED: Once = Once::new();
+                LOGGED.call_once(|| tracing::error!("this node cannot read its state: {error}"));
                 let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";
                 Err(IndexError::NoAnswer(sentence.to_owned()))
             }

@@ -306,6 +306,9 @@ fn to_keeper_result(result: IndexResult) -> Done {
     match result {
         Ok(reply) => Done::Answer(reply),
         Err(IndexError::Refused(refusal)) => Done::Answer(Reply::Refused(refusal)),
-        Err(_) => Done::Failed,
+        Err(error) => {
+            tracing::warn!("repairs wait for the log: {error}");
+            Done::Failed
+        }
     }
 }

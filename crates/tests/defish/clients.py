@@ -116,6 +116,7 @@ def files():
     in_place = {"Bucket": "one", "Key": "summed", "CopySource": "one/summed"}
     refused("InvalidRequest", one.copy_object, **in_place)
     refused("NotImplemented", one.copy_object, **in_place, MetadataDirective="REPLAEC")
+    assert send("PUT", "/one/summed", {"x-amz-copy-source": "one/summed", "x-amz-checksum-algorithm": "SHA1", "If-Match": '"0"'}) == 412
     one.copy_object(**in_place, MetadataDirective="replace", Metadata={"who": "me"})
     one.copy_object(**in_place, ChecksumAlgorithm="SHA256")
     got = other.get_object(Bucket="one", Key="summed", ChecksumMode="ENABLED")
@@ -397,8 +398,9 @@ def refusals():
     refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
     for field in [{"x-amz-server-side-encryption": "AES256"}, {"If-None-Match": "*"}, {"x-amz-object-lock-legal-hold": "ON"}]:
         assert post_form("c", **field) == 501, field
-    # curl resumes an upload so.
-    assert send("PUT", "/one/c", {"Content-Range": "bytes 1-1/2"}, b"3") == 400
+    # curl uses this header to resume an upload, also if it sends the whole file.
+    for part, status in [("1-1/2", 400), ("0-0/2", 400), ("0-0/1", 200)]:
+        assert send("PUT", "/one/resumed", {"Content-Range": f"bytes {part}"}, b"3") == status, part
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
     assert post_form("dated", Expires="Tue, 01 Jan 2030 00:00:00 GMT") == 204

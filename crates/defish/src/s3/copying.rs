@@ -4,6 +4,7 @@ use defish_core::model::{Named, Order, ReplaceHeaders, Role};
 use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
+use super::conditions::check_write_conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
 use super::{headers::checksums, storing::Put, uploads::upload_of, xml::Xml};
@@ -32,10 +33,11 @@ impl Node {
         // The source's kind of checksum is the end of the name of its header.
         let old_algorithm = old_sums.keys().find(|it| *it != CHECKSUM_TYPE);
         let old_algorithm = old_algorithm.map(|it| it.replace(CHECKSUM_PREFIX, ""));
-        let takes_any_etag = ["", "*"].contains(&&*put.condition.is);
-        let has_condition = !takes_any_etag || !put.condition.is_not.is_empty();
-        let explain = |error| copy_failed(error, has_condition);
-        if !is_part && from == put.path {
+        let is_in_place = !is_part && from == put.path;
+        let explain = |error| copy_failed(error, is_in_place);
+        if is_in_place {
+            // If the log refuses later, somebody has changed the file since. Then the client's next attempt is judged here.
+            check_write_conditions(request, &source.file)?;
             if has_new_headers && (algorithm.is_none() || algorithm == old_algorithm) {
                 // The bytes stay the same, so their checksums stay too.
                 put.file.headers.extend(old_sums);
@@ -47,10 +49,7 @@ impl Node {
                 return Err(s3_error!(InvalidRequest, "{sentence}"));
             }
             // The old bytes and headers must not replace what somebody writes meanwhile.
-            put.condition.date = source.file.date;
-            if takes_any_etag {
-                put.condition.is.clone_from(&source.file.etag);
-            }
+            (put.condition.is, put.condition.date) = (source.file.etag.clone(), source.file.date);
         }
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
@@ -86,13 +85,13 @@ impl Node {
     }
 }
 
-/// If a copy fails and the client is not to blame, gives the error a code after which clients try again. `has_condition`: the client
-/// has named a condition that an existing destination can fail.
-fn copy_failed(mut error: S3Error, has_condition: bool) -> S3Error {
+/// If a copy fails and the client is not to blame, gives the error a code after which clients try again. `is_in_place`: it is a copy
+/// of a file onto itself.
+fn copy_failed(mut error: S3Error, is_in_place: bool) -> S3Error {
     match error.code() {
         // The source has broken off, and not the request.
         S3ErrorCode::IncompleteBody => error.set_code(S3ErrorCode::InternalError),
-        S3ErrorCode::PreconditionFailed if !has_condition => {
+        S3ErrorCode::PreconditionFailed if is_in_place => {
             let sentence =
                 "somebody has changed the file during the copy. Nothing was stored: try again";
             return s3_error!(ServiceUnavailable, "{sentence}");

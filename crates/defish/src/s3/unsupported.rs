@@ -24,7 +24,7 @@ const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket
 
 /// What cannot be read. Other unknown parameters do no harm in a GET.
 const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventory metadataConfiguration metadataInventoryTable \
-                          metadataJournalTable metadataTable metrics session";
+                          metadataJournalTable metadataTable metrics part session";
 
 /// The parameters that any change may have, besides those that begin with `x-`: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature content-md5 content-type";
@@ -62,19 +62,27 @@ pub fn check_request(request: &Request) -> S3Result<()> {
             return Err(s3_error!(NoSuchVersion, "files have no versions here"));
         }
     }
-    // Programs such as curl resume an upload so. The file would be replaced by its end.
-    if method == Method::PUT
-        && !request.has("uploadId")
-        && request.header("content-range").is_some()
-    {
-        let sentence =
-            "a PUT brings a whole file, and cannot have Content-Range. Nothing was changed";
+    // curl uses this header to resume an upload. Only the last bytes would be stored.
+    let is_partial = request
+        .header("content-range")
+        .is_some_and(|it| !is_whole_file(&it));
+    if method == Method::PUT && is_partial && !request.has("uploadId") {
+        let sentence = "a PUT must bring the whole file, and this Content-Range names a part of it. Nothing was changed";
         return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
     if !method.is_safe() {
         refuse_empty_headers(request)?;
     }
     check_headers(&request.http.headers)
+}
+
+/// Whether a `Content-Range` names all bytes, as `bytes 0-9/10` does.
+fn is_whole_file(range: &str) -> bool {
+    let size = range
+        .rsplit('/')
+        .next()
+        .and_then(|it| it.parse::<i64>().ok());
+    size.is_some_and(|size| range == format!("bytes 0-{}/{size}", size.saturating_sub(1)))
 }
 
 /// Refuses a change that would be made without the condition, or without the source, that its client has in mind.

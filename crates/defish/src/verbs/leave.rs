@@ -72,8 +72,8 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     if is_away {
         match index.append(set_status(Going::Forgotten)).await {
             // It is off the list already, for example by a second `defish leave`.
-            Ok(_) | Err(IndexError::Refused(_)) => {}
-            Err(error) => return Err(still_leaving(error)),
+            Err(error) if error.to_string().contains("no such store") => {}
+            forgotten => drop(forgotten.map_err(still_leaving)?),
         }
         let warning = "If it starts again, it joins again and takes files";
         return Ok(writeln!(
