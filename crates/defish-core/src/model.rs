@@ -89,7 +89,8 @@ messages! {
         inline: Option<Bytes> = [bytes = "bytes", optional, tag = "7"],
         /// Set by the log: how many parts an upload had ([`Manifest`]). 0: the file came by one PUT, and its one part has the file's id.
         parts: u32 = [uint32, tag = "8"],
-        /// Set by the log if the file has replaced another one under `If-Match`: the [`File::origin`] of that one. Always 0 before version 1003.
+        /// Set by the log if the file has replaced another one under `If-Match`: the [`File::origin`] of that one. Otherwise 0, and
+        /// always 0 before version 1003.
         continues: u64 = [uint64, tag = "9"],
     }
 

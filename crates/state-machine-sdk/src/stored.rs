@@ -157,7 +157,7 @@ pub trait Program: Send + Sync + 'static {
     }
 
     /// The name of its snapshots: one word. They have all keys, values and timers. Never change it: the program reads no snapshot with
-    /// another name, so backups would not open. To store something new, raise [`Program::versions`], and do it only under the new one.
+    /// another name, so backups would not open. Store something new only under a new version: see [`Program::versions`].
     fn snapshot_format(&self) -> &'static str {
         "stored-1"
     }

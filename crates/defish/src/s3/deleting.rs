@@ -114,7 +114,7 @@ impl Node {
         let order = Order::Delete(Delete { bucket, files });
         let deleted: Deleted = expect_kind(self.index.append_once(order).await?)?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
-        let conflict = "a write that needed the file has replaced it just now, and it was not deleted: try again if you still want to delete it";
+        let conflict = "a conditional write has just replaced the file. It was not deleted: try again if you still want to delete it";
         let conflicts = deleted
             .conflicts
             .into_iter()

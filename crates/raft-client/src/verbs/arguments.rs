@@ -24,7 +24,8 @@ pub(super) fn in_order(
 
 /// Reorders a command line so that clap parses it without ambiguity: the program, the subcommand (`verb`), all flags, `--`, and
 /// the positional arguments (`words`). For example, `PUT k v --timeout 3s` becomes `put --timeout 3s -- k v`. `root` is clap's
-/// description of all subcommands. `None` if the subcommand is missing, unknown, or `help`, or would take an unknown flag before it for text.
+/// description of all subcommands. `None` if the subcommand is missing, unknown, or `help`, or if it would take an unknown flag
+/// before it for text.
 ///
 /// Some subcommands end with a free *text* of many words, such as the value of a PUT. Something that looks like a flag in the
 /// middle of that text belongs to the text. It is a flag only before the first word of the text, or after the last one.
