@@ -317,7 +317,8 @@ impl Transaction<'_> {
                 .is_some_and(|it| etag == "*" || etag == it.etag)
         };
         let has_date = file.iter().all(|it| self.has_date(it, condition.date));
-        if !condition.is.is_empty() && !(file_matches(&condition.is) && has_date) {
+        let is_the_named_file = file_matches(&condition.is) && has_date;
+        if !condition.is.is_empty() && !is_the_named_file {
             let sentence =
                 "the file that the condition names is not there, and nothing was changed";
             return match file {
