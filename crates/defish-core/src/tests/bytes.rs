@@ -236,17 +236,7 @@ fn origins(log: &mut History) {
         };
         log.order(ticket, Order::PutFile(put));
     }
-    let (key, id, origin, date) = ("lease".into(), first, first + 1, 0);
-    let (bucket, files) = (
-        path(""),
-        vec![Deletion {
-            key,
-            id,
-            origin,
-            date,
-        }],
-    );
-    log.order(0, Order::Delete(Delete { bucket, files }));
+    log.order(0, delete_lease(first, first + 1, 0));
     // A write and a deletion name a date that the file does not have. Only version 1002 carries them out.
     for (ticket, version, id) in [(first + 3, 1003, first + 2), (first + 4, 1002, first + 4)] {
         log.version = Some(version);
@@ -258,18 +248,19 @@ fn origins(log: &mut History) {
         };
         put.condition.date = 5;
         log.order(ticket, Order::PutFile(put));
-        let (key, origin, date) = ("lease".into(), 6, 7);
-        let (bucket, files) = (
-            path(""),
-            vec![Deletion {
-                key,
-                id,
-                origin,
-                date,
-            }],
-        );
-        log.order(0, Order::Delete(Delete { bucket, files }));
+        log.order(0, delete_lease(id, 6, 7));
     }
+}
+
+fn delete_lease(id: u64, origin: u64, date: u64) -> Order {
+    let (key, bucket) = ("lease".into(), path(""));
+    let files = vec![Deletion {
+        key,
+        id,
+        origin,
+        date,
+    }];
+    Order::Delete(Delete { bucket, files })
 }
 
 fn files(log: &mut History) {

@@ -299,9 +299,8 @@ fn damage_to_a_file_or_its_loss_is_an_error() {
     }
 }
 
-/// Damage that comes after the start must not reach a client.
-#[test]
-fn a_damaged_value_is_not_read() {
+/// An open store whose value of the key `a` is damaged in its file.
+fn with_damaged_value() -> Stored {
     let disk = SimDisk::new(1);
     let store = open(&disk).unwrap();
     commit(&store, 1, "PUT a good");
@@ -309,6 +308,13 @@ fn a_damaged_value_is_not_read() {
     let bytes = disk.contents("part-1").unwrap();
     let at = bytes.windows(4).position(|part| part == b"good").unwrap();
     disk.flip("part-1", at as u64, 2);
+    store
+}
+
+/// Damage that comes after the start must not reach a client.
+#[test]
+fn a_damaged_value_is_not_read() {
+    let store = with_damaged_value();
     let mut get = |view: &dyn Snapshot| view.query(b"GET a").map(|_| ());
     let error = store.read(&mut get).unwrap_err();
     assert!(names_the_damage(&error, "part-1"), "{error}");
@@ -381,13 +387,7 @@ fn a_file_is_cleaned_when_its_last_frames_are_only_in_memory() {
 
 #[test]
 fn damage_that_only_a_reader_finds_fails_the_next_batch() {
-    let disk = SimDisk::new(1);
-    let store = open(&disk).unwrap();
-    commit(&store, 1, "PUT a good");
-    sync(&store).unwrap();
-    let bytes = disk.contents("part-1").unwrap();
-    let at = bytes.windows(4).position(|part| part == b"good").unwrap();
-    disk.flip("part-1", at as u64, 2);
+    let store = with_damaged_value();
     commit(&store, 2, "PUT b good");
     let found = store.reader().read(|state| state.get(b"a")).unwrap_err();
     assert_eq!(store.transact(&mut |_| Ok(Finish::Commit)), Err(found));
