@@ -68,7 +68,7 @@ pub fn has_write_conditions(request: &Request) -> bool {
     names.iter().any(|name| request.header(name).is_some())
 }
 
-/// Whether such a request has a date that counts.
+/// Whether a write or a deletion has `If-Unmodified-Since`, and no `If-Match`, which would take its place.
 pub fn has_date_condition(request: &Request) -> bool {
     request.header(MUST_MATCH.date).is_some() && request.header(MUST_MATCH.etags).is_none()
 }

@@ -36,7 +36,7 @@ impl Node {
         let is_in_place = !is_part && from == put.path;
         let explain = |error| copy_failed(error, is_in_place);
         if is_in_place {
-            // If the log refuses later, somebody has changed the file since. Then the client's next attempt is judged here.
+            // Only this check answers 412. If the file changes after it, the client gets 503, and its next attempt is checked here.
             check_write_conditions(request, &source.file)?;
             if has_new_headers && (algorithm.is_none() || algorithm == old_algorithm) {
                 // The bytes stay the same, so their checksums stay too.

@@ -125,7 +125,7 @@ impl Node {
         let failed = positions
             .filter(has_failed)
             .map(|it| (it, precondition_failed()));
-        // If a file has both errors, the later one counts.
+        // A file with a conflict and a failed condition gets the error of the condition, which comes last into the map.
         Ok(conflicts.chain(failed).collect())
     }
 }

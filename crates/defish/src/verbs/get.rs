@@ -131,7 +131,7 @@ async fn write(Download { s3, path, answer }: Download<'_>, file: &mut File) -> 
     while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
         let piece = match (piece, header("etag")) {
             (Ok(piece), _) => piece,
-            // It gives up if the last attempt has brought no byte.
+            // Ask for the rest, unless the last request for it has brought no byte.
             (Err(_), Some(etag)) if broke_at.replace(progress.done) != Some(progress.done) => {
                 body = rest_of_file(s3, path, etag, progress.done).await?;
                 continue;
