@@ -1,9 +1,13 @@
 //! The programs that the tests run.
 
+use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Once;
 use std::time::{Duration, Instant};
+
+use tokio::net::TcpSocket;
 
 /// How long a process may take to write what it has logged.
 pub const LOG_PATIENCE: Duration = Duration::from_secs(10);
@@ -27,6 +31,20 @@ pub fn program(name: &str) -> PathBuf {
         assert!(built.success(), "the programs could not be built");
     });
     folder.join(name)
+}
+
+/// Binds a socket that does not listen, so a program can listen at its address. While it is open, no other test gets its port by chance.
+///
+/// Do not use a listener for this. A process that another test is just starting has a copy of each socket, so a listener can take
+/// calls, and block its port, for many milliseconds after it was closed.
+///
+/// # Errors
+/// Somebody listens there.
+pub fn reserve_port(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
 
 /// Waits until a daemon has written what it has logged. It may answer a call before that, because its lines go through a queue.

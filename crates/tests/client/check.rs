@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, process};
 
-use crate::fake::{self, Ran, raft_client, run};
+use crate::fake::{Ran, raft_client, run};
 use bytes::Bytes;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -446,7 +446,11 @@ async fn a_program_without_a_fault_passes() {
 
 #[tokio::test]
 async fn a_program_that_runs_already_is_checked_once() {
-    let (folder, port) = (tempfile::tempdir().unwrap(), fake::nobody().port());
+    let reserved = tests::reserve_port(([127, 0, 0, 1], 0).into()).unwrap();
+    let (folder, port) = (
+        tempfile::tempdir().unwrap(),
+        reserved.local_addr().unwrap().port(),
+    );
     let mut command = tokio::process::Command::new(env::current_exe().unwrap());
     command.args(["check::the_program_that_is_checked", "--exact", "--ignored"]);
     command.env("LEEKY_BIND_IP", "127.0.0.1");

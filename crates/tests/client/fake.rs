@@ -1,9 +1,10 @@
 //! A fake node: it answers as the test says, and remembers the requests.
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::net::{Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::process::Output;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -78,19 +79,21 @@ pub struct Node {
 pub struct Fake {
     pub address: SocketAddr,
     pub node: Arc<Node>,
+    listener: socket2::Socket,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl Fake {
     pub async fn start() -> Self {
-        Self::start_at("127.0.0.1:0".parse().unwrap()).await
+        Self::start_at(nobody()).await
     }
 
     pub async fn start_at(address: SocketAddr) -> Self {
         let listener = std::net::TcpListener::bind(address).unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
+        let kept = listener.try_clone().unwrap();
         let node = Arc::new(Node::default());
         let service = RaftServer::new(Service(node.clone()))
             .max_decoding_message_size(16 * 1024 * 1024)
@@ -115,6 +118,7 @@ impl Fake {
         Self {
             address,
             node,
+            listener: kept.into(),
             stop: Some(stop),
             thread: Some(thread),
         }
@@ -179,6 +183,8 @@ impl Drop for Fake {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
+        // Closing it is not enough: a process that another test is just starting has a copy of the socket.
+        let _ = self.listener.shutdown(Shutdown::Both);
     }
 }
 
@@ -609,8 +615,10 @@ pub async fn black_hole() -> (SocketAddr, Box<dyn std::any::Any>) {
     panic!("the queue of {address} does not fill");
 }
 
-/// An address of this machine where nothing listens. It is not at 127.0.0.1, where a node of another test may get the same port.
+/// An address of this machine where nothing listens. Each call gives another IP address, so no other test can get the same port.
 pub fn nobody() -> SocketAddr {
-    let listener = std::net::TcpListener::bind("127.0.0.2:0").unwrap();
-    listener.local_addr().unwrap()
+    static NEXT: AtomicU16 = AtomicU16::new(1);
+    let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    let socket = tests::reserve_port(([127, 67, high, low], 0).into());
+    socket.unwrap().local_addr().unwrap()
 }

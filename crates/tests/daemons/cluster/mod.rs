@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -667,7 +667,7 @@ fn free_subnet() -> ((u8, u8), UdpSocket) {
         if let Ok(reservation) = UdpSocket::bind((first, RESERVATION_PORT))
             && [6000, 6004]
                 .iter()
-                .all(|port| TcpListener::bind((first, *port)).is_ok())
+                .all(|port| tests::reserve_port((first, *port).into()).is_ok())
         {
             return (subnet, reservation);
         }
