@@ -8,7 +8,7 @@
 //! `intact` is always the intact entry after which the entries of a peer follow.
 
 use raft_core::repair::Lost;
-use raft_core::terms::Terms;
+use raft_core::terms::{Terms, UNKNOWN_TERM};
 use raft_core::{Entry, Position, SnapshotMeta};
 
 use crate::disk::{Disk, DiskError, NamedFile, sync_name};
@@ -21,6 +21,8 @@ use crate::witness::WitnessError;
 pub struct DamagedLog {
     lost: Lost,
     damage: Damage,
+    /// The terms of the entries before the damage.
+    terms_before: Terms,
     /// Where the log ended after the damage.
     last_after_damage: Position,
 }
@@ -57,18 +59,18 @@ impl DamagedLog {
         // The anchor is an entry at or after the last lost one whose term is known. By Log Matching (§5.3), a peer that has the
         // anchor also has the lost entries.
         let anchor = terms.known_from(lost.last)?;
-        // `known` is the intact part of the log that the peer's entries will follow. Usually that is all entries before the
-        // damage. But if the snapshot covers the first damaged entries, it is an empty log that begins at the snapshot's end.
-        // The replay has then moved the log's base to the snapshot's end, and the first lost entry directly behind it.
-        let covers_start_of_damage = |snapshot_end: &Position| {
-            *snapshot_end == terms.base
-                && lost.first == snapshot_end.index + 1
-                && snapshot_end.index > terms_before.last
-        };
-        let snapshot_end = snapshot
-            .map(|it| it.position)
-            .filter(covers_start_of_damage);
-        let known = snapshot_end.map_or_else(|| terms_before.clone(), Terms::after);
+        // `known` is the intact part of the log that the peer's entries will follow: the entries before the damage. If the replay
+        // has moved the log's base to the end of the snapshot, `known` begins there, too. A peer may not have the earlier entries, and
+        // the log cannot be truncated before its base.
+        let mut known = terms_before.clone();
+        if snapshot.is_some_and(|it| it.position == terms.base) {
+            // If the entry there has another term, the damaged bytes have replaced it, and all entries after it.
+            let may_be_same = |term| [UNKNOWN_TERM, terms.base.term].contains(&term);
+            match known.term_at(terms.base.index).is_some_and(may_be_same) {
+                true => known.cover(terms.base),
+                false => known = Terms::after(terms.base),
+            }
+        }
         Some(DamagedLog {
             lost: Lost {
                 known,
@@ -77,6 +79,7 @@ impl DamagedLog {
                 anchor,
             },
             damage: damage.clone(),
+            terms_before: terms_before.clone(),
             last_after_damage: lost.last_after_damage,
         })
     }
@@ -140,9 +143,10 @@ impl DamagedLog {
         // The damaged bytes held further entries after the missing ones. A later batch truncates these, so they are not needed.
         let has_unneeded_tail = self.lost.last < self.last_after_damage.index;
         let starts_with_tail_record = entries.is_empty() && has_unneeded_tail;
-        if intact.index > before.last.index {
-            // A snapshot covers the first lost entries, up to `intact`.
-            format::put_lost_record(&mut buffer, before.last.index + 1, intact);
+        if !self.terms_before.holds(intact) {
+            // A snapshot covers the first lost entries, up to `intact`. An entry with that index before the damage is out of date.
+            let first = intact.index.min(before.last.index + 1);
+            format::put_lost_record(&mut buffer, first, intact);
             count += 1;
         } else if intact.index < before.last.index && !starts_with_tail_record {
             // The damaged bytes truncated the log after `intact`, so repeat that. That is not needed if the batch starts with

@@ -181,11 +181,15 @@ fn replay_segments(
             return Err(OpenError::Missing { path });
         }
         // Open this segment before replaying the previous one, because its header says where that one ends.
-        let (next_header, next) = open_segment(disk, number, replay.terms.end())?;
+        let mut next = open_segment(disk, number);
         if let Some((header, segment)) = &mut pending {
-            replay_segment(header, segment, Some(&next_header), &mut replay)?;
+            let next_header = next.as_ref().ok().map(|(header, _)| header);
+            replay_segment(header, segment, next_header, &mut replay)?;
         }
-        pending = Some((next_header, next));
+        if let Err(OpenError::Damaged { intact, .. }) = &mut next {
+            *intact = replay.last_intact();
+        }
+        pending = Some(next?);
     }
     let mut dirty_end = 0;
     if let Some((header, mut last)) = pending {
@@ -212,14 +216,11 @@ fn error_for_lost_entries(
         // error names the log as a whole.
         None => (disk.path("log"), 0, left_out),
     };
-    // The last intact entry. Its term is given as 0 if it is unknown.
-    let index = lost.first - 1;
-    let term = replay.terms.term_at(index).unwrap_or(0);
     Some(OpenError::Damaged {
         path,
         offset,
         what: what.to_owned(),
-        intact: Position { index, term },
+        intact: replay.last_intact(),
         damaged_log: DamagedLog::new(lost, &replay.terms, snapshot).map(Box::new),
     })
 }
@@ -268,15 +269,10 @@ fn check_snapshots(
     Ok(newest)
 }
 
-/// Opens the segment file with this number, and reads and checks its header. `intact`, the end of the log that was read so
-/// far, is only named in an error.
-fn open_segment(
-    disk: &dyn Disk,
-    number: u64,
-    intact: Position,
-) -> Result<(SegmentHeader, OpenSegment), OpenError> {
+/// Opens the segment file with this number, and reads and checks its header. An error does not say yet how far the log is intact.
+fn open_segment(disk: &dyn Disk, number: u64) -> Result<(SegmentHeader, OpenSegment), OpenError> {
     let name = segment_name(number);
-    let error = |flaw| open_error(disk.path(&name), 0, intact, flaw);
+    let error = |flaw| open_error(disk.path(&name), 0, Position::ZERO, flaw);
     let file = NamedFile::open(disk, &name)?;
     let file_bytes = file.length()?;
     // The header's length varies, and is stored in its first bytes.
@@ -322,7 +318,7 @@ fn replay_segment(
     // Only the header was read so far, so `segment.end` is where the first batch begins.
     let (first_batch_offset, path) = (segment.end, segment.file.path.clone());
     let error = |replay: &Replay, offset, flaw| {
-        open_error(path.to_string(), offset, replay.terms.end(), flaw)
+        open_error(path.to_string(), offset, replay.last_intact(), flaw)
     };
     let begun = replay.begin_segment(header, segment.bytes);
     begun.map_err(|flaw| error(replay, 0, flaw))?;

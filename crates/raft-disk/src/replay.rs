@@ -286,6 +286,13 @@ impl Replay {
         }
     }
 
+    /// The last entry before the first damaged one, or else the last that was read. Its term is 0 if it is unknown.
+    pub(crate) fn last_intact(&self) -> Position {
+        let index = self.lost.first().map_or(self.terms.last, |it| it.first - 1);
+        let term = self.terms.term_at(index).unwrap_or(UNKNOWN_TERM);
+        Position { index, term }
+    }
+
     /// Whether the log, base included, holds this entry.
     pub(crate) fn holds(&self, position: Position) -> bool {
         self.terms.holds(position)

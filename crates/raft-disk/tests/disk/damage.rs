@@ -241,6 +241,20 @@ fn damage_is_named_and_left_as_it_is() {
     assert_eq!(files(&disk), before);
 }
 
+/// An operator who hears that nothing is intact may give up the only copy of the log.
+#[test]
+fn damage_to_the_header_of_a_segment_leaves_the_segment_before_it_intact() {
+    let built = build(1);
+    let names = built.disk.list().unwrap();
+    let (damaged, shorter) = (built.disk.fork(), built.disk.fork());
+    damaged.flip(&names[1], 20, 2);
+    names[1..].iter().for_each(|it| shorter.remove(it).unwrap());
+    let Err(OpenError::Damaged { intact, .. }) = open(&damaged) else {
+        panic!("the damage is not noticed")
+    };
+    assert_eq!(intact, open(&shorter).unwrap().1.last);
+}
+
 /// A segment is missing, exchanged for another, or there twice.
 #[test]
 fn segments_must_be_complete_and_in_place() {

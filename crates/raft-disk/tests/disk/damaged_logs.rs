@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
+use raft_core::repair::{Answer, Repair, Step};
 use raft_core::terms::Terms;
 use raft_core::{Entry, HardState, NodeId, Payload, Position, Write};
 use raft_disk::sim::{Fault, Operation};
 use raft_disk::{DamagedLog, Disk, OpenError, RepairError, SimDisk};
 
-use crate::model::{Model, files, last_segment, nothing, open};
+use crate::compaction::meta;
+use crate::every_byte::{answer, batches};
+use crate::lives::{snapshots, take};
+use crate::model::{Dice, Model, files, last_segment, nothing, open};
 
 fn entry(index: u64, term: u64) -> Entry {
     Entry {
@@ -224,4 +228,93 @@ fn what_was_never_committed_gives_way() {
         vec![entry(4, 9)],
     );
     assert!(matches!(refused, Err(RepairError::Invalid(_))));
+}
+
+/// A log whose uncommitted entries are replaced now and then by those of a new leader: its groups, and what it is at the end.
+fn log_of_many_leaders(dice: &mut Dice) -> (Vec<Write>, Model) {
+    let (mut groups, mut log, mut term) = (Vec::new(), Model::default(), 1);
+    for _ in 0..8 {
+        let (mut group, last) = (nothing(), log.last().index);
+        if last > 0 && dice.below(3) == 0 {
+            term += 1;
+            group.truncate_from = Some(1 + dice.below(last));
+        }
+        let first = group.truncate_from.unwrap_or(last + 1);
+        let indices = first..=first + dice.below(4);
+        group.entries = indices.map(|index| entry(index, term)).collect();
+        log.apply(&group);
+        groups.push(group);
+    }
+    (groups, log)
+}
+
+/// Repairs a log with the answers of a peer, who knows all its entries as committed.
+fn repair_from(
+    peer: &Model,
+    disk: &SimDisk,
+    damaged_log: &DamagedLog,
+) -> Result<String, RepairError> {
+    let mut repair = Repair::new(damaged_log.lost().clone());
+    let mut steps = (0..100).map(|_| {
+        repair.take(Answer {
+            commit_index: peer.last().index,
+            ..answer(peer, &repair.question())
+        })
+    });
+    let step = steps.find(|it| *it != Step::Ask).unwrap_or(Step::Ask);
+    damaged_log.repair(Arc::new(disk.clone()), &SimDisk::new(0), step)
+}
+
+/// The entries before the damage may be out of date, because the damaged bytes have replaced them. A peer can help if it has
+/// everything after this node's snapshot, and neither needs nor has what lies before.
+#[test]
+fn damage_around_a_snapshot_is_repaired_by_a_peer_that_has_what_follows_it() {
+    let (mut mended, mut replaced) = (0, 0);
+    for seed in 0..3000 {
+        let mut dice = Dice(seed);
+        let (groups, mut peer) = log_of_many_leaders(&mut dice);
+        let (disk, _) = log_of(&groups);
+        let last = peer.last();
+        let covered = peer.entries[dice.below(last.index) as usize].position();
+        take(&snapshots(&disk), &meta(covered.index, covered.term), 10).unwrap();
+        let name = last_segment(&disk);
+        let mut bytes = disk.contents(&name).unwrap();
+        let batches = batches(&bytes);
+        let first = dice.below(7);
+        let end = first + 1 + dice.below(7 - first);
+        bytes[batches[first as usize].start..batches[end as usize].start].fill(0);
+        disk.put(&name, &bytes);
+
+        // A new leader may have replaced some entries after the snapshot, and the peer may have given up those before it.
+        let kept = (covered.index + dice.below(2 * last.index)).min(last.index);
+        peer.entries[kept as usize..]
+            .iter_mut()
+            .for_each(|it| it.term = last.term + 1);
+        if dice.below(2) == 0 {
+            peer.entries.drain(..covered.index as usize);
+            peer.base = covered;
+        }
+        // After a truncation, the entries before it may need a second repair.
+        let mut told = String::new();
+        for _ in 0..2 {
+            if open(&disk).is_err() {
+                let repaired = repair_from(&peer, &disk, &damaged_log(&disk));
+                told += &repaired.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+                disk.crash_losing_all_unsynced();
+            }
+        }
+        let (store, recovered) = open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let found = Model::of(&store, &recovered);
+        for index in covered.index + 1..=kept {
+            assert_eq!(found.entry(index), peer.entry(index), "seed {seed}");
+        }
+        if told.contains("are replaced") {
+            assert_eq!(found.last().term, last.term + 1, "seed {seed}");
+            replaced += 1;
+        } else {
+            assert_eq!(found.last(), last, "seed {seed}");
+            mended += u32::from(!told.is_empty());
+        }
+    }
+    assert!(mended > 100 && replaced > 100, "{mended} and {replaced}");
 }

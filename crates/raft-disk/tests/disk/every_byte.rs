@@ -43,7 +43,7 @@ struct Built {
 }
 
 /// Where the batches of a segment lie.
-fn batches(segment: &[u8]) -> Vec<Range<usize>> {
+pub fn batches(segment: &[u8]) -> Vec<Range<usize>> {
     let number = |at: usize| u32::from_be_bytes(segment[at..at + 4].try_into().unwrap()) as usize;
     let mut at = number(12);
     let mut found = Vec::new();
@@ -237,7 +237,7 @@ struct Tally {
 }
 
 /// A peer whose log is this one, and who knows nothing of it as committed.
-fn answer(model: &Model, question: &Question) -> Answer {
+pub fn answer(model: &Model, question: &Question) -> Answer {
     let holds = |position: Position| {
         position == model.base || model.entry(position.index).map(Entry::position) == Some(position)
     };
