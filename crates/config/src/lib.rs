@@ -30,7 +30,7 @@ mod version;
 pub use arguments::Arguments;
 pub use aside::{move_aside, remove_older_aside};
 pub use open::may_be_open;
-pub use private::keep_private;
+pub use private::{create_only_private_files, keep_private};
 pub use problem::{ConfigErrors, Problem};
 pub use settings::{Config, KEYS, Key};
 pub use sources::CONFIG_FILE_BYTES_MAX;

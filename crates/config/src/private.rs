@@ -7,14 +7,19 @@ use std::path::Path;
 
 use rustix::fs::Mode;
 
-/// What this process creates from now on belongs to its user alone: folders with mode 0700, and files with 0600. All
-/// others also lose their permissions for the data directory and everything in it: an earlier version let them read it.
+/// What this process creates from now on belongs to its user alone: folders with mode 0700, and files with 0600.
+pub fn create_only_private_files() {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+}
+
+/// As [`create_only_private_files`]. All others also lose their permissions for the data directory and everything in it: an
+/// earlier version let them read it.
 ///
 /// # Errors
 /// Some file or folder belongs to another user. The others were changed. Whatever else is wrong, such as a read-only file
 /// system, is no error here: the process finds that out when it writes, and says so once.
 pub fn keep_private(data_dir: &Path) -> io::Result<()> {
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    create_only_private_files();
     // With a slash at its end, a link to a folder is followed, and a file or a device such as `/dev/null` is not found.
     make_private(&data_dir.join("")).or_else(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Err(error),

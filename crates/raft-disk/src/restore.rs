@@ -3,8 +3,8 @@
 //! A cluster is lost, and a snapshot of it was saved. The snapshot brings back the state, not the cluster,
 //! because the nodes that made promises are gone. So a new cluster begins with it: with another cluster_id, one
 //! voter, and no sessions. Log time goes on, and the log begins far above every index and term that the old
-//! cluster can have given to a client ([`INDEX_LEAP`]). So no number is given twice (rule: no number given
-//! twice).
+//! cluster can have given to a client ([`INDEX_LEAP`]). So it gives none of that cluster's numbers again (rule: no
+//! number given twice).
 //!
 //! A person puts the snapshot into the data directory of a node that has never run ([`place`]), as
 //! [`RESTORE_FILE`]. The daemon finds it when it starts ([`Restore::waiting`]) and carries these steps out,

@@ -2,14 +2,13 @@
 
 use std::fmt::Write;
 use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raft_disk::KEEP_FILES;
 use raft_disk::restore::{self, RESTORE_FILE};
 use raft_disk::{PART_SUFFIX, Saving, SnapshotInfo, SnapshotReader};
-use rustix::fs::Mode;
 use serde::Serialize;
 
 use super::output::Output;
@@ -145,7 +144,7 @@ fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
         return Err(ClientError::Io(format!("{} {why}", file.display())));
     }
     // This process makes no other files.
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    config::create_only_private_files();
     let saving = Saving::begin(file, force)?;
     // One that an earlier attempt has left is used again, and is empty now.
     let mut part = file.as_os_str().to_owned();
@@ -167,14 +166,19 @@ impl Inspect {
 
 impl Restore {
     fn run(&self) -> Result<Output, ClientError> {
+        config::create_only_private_files();
         let info = restore::place(&self.file, &self.data)?;
+        // If root runs this command, the user of the node must still be able to read the file. Others cannot give a file away.
+        let placed = self.data.join(RESTORE_FILE);
+        let _ = lchown(&placed, self.data.metadata().ok().map(|it| it.uid()), None);
         let sentence = format!(
             "The state {} waits in {}\n\
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
              cluster. Then start the others with empty data directories: they join. Sessions of the old \
-             cluster have expired. {KEEP_FILES}",
+             cluster have expired. When it runs, save a new snapshot: a second restore of this one would give out the same lock \
+             tokens again. {KEEP_FILES}",
             as_of(&info),
-            self.data.join(RESTORE_FILE).display()
+            placed.display()
         );
         Ok(Output::line(sentence.as_bytes()))
     }
