@@ -42,6 +42,9 @@ const CHECKED_BYTES_OF_A_WALK: u64 = 24 << 30;
 /// be damaged, and its check does not wait for the next walk.
 const UNREAD_IF_SUSPECT: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
 
+/// When so many full walks in a row had a job that failed, the store reports that its repairs fail. One lost copy costs one such walk.
+const FAILED_WALKS_TO_REPORT: u32 = 3;
+
 /// While any node serves clients, a store copies and checks at most so many bytes in a second.
 const BYTES_BESIDE_CLIENTS: f64 = (40 << 20) as f64;
 
@@ -478,8 +481,9 @@ impl Keeper {
 
     /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
     /// is due, to go on with the scan of the parts. A report is due periodically, and when there is news: copies that this store has
-    /// gained (`takes`) or lost (`lacks`), a change in the stores that it cannot reach (`missing`), or a disk that has become too full
-    /// for copies or uploads, or has room again. Gateways and other keepers choose stores by the last report.
+    /// gained (`takes`) or lost (`lacks`), a change in the stores that it cannot reach (`missing`), repairs that begin or cease to
+    /// fail, or a disk that has become too full for copies or uploads, or has room again. Gateways and other keepers choose stores by the
+    /// last report.
     ///
     /// A report is also due if the last one got no answer (`is_report_in_doubt`). That old report could still be committed later, and
     /// claim a copy that this store has deleted meanwhile. A committed report with a higher sequence number (`turn`) makes the log
@@ -490,17 +494,18 @@ impl Keeper {
         let repairs = self.missing.values().map(|it| self.repair_begins(*it));
         let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
         let disk = self.disk_to_report();
+        let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
         let report = &mut self.report;
         let room =
             |(bytes, free)| [FULL_FOR_REPAIR, FULL_FOR_UPLOADS].map(|it| has_room(bytes, free, it));
         let has_news = !report.takes.is_empty()
             || !report.lacks.is_empty()
-            || report.missing != missing
+            || (&report.missing, report.failing) != (&missing, failing)
             || room((report.bytes, report.free)) != room(disk);
         if !self.is_report_in_doubt && !has_news && now < self.next_report {
             return self.ask_for_page(now);
         }
-        report.missing = missing;
+        (report.missing, report.failing) = (missing, failing);
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = disk;
         report.turn += 1;
@@ -1160,6 +1165,26 @@ mod tests {
         };
         let pauses = [false, false, false, false, false, false, false, true].map(walk);
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 1]);
+    }
+
+    #[test]
+    fn the_log_hears_at_once_when_repairs_keep_failing_and_when_that_ends() {
+        let mut keeper = keeper_that_has_missed_a_part();
+        keeper.next_report = Duration::MAX;
+        let reported = |has_succeeded| {
+            (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+            keeper.jobs = vec![(Job::Copy(7, Part::default(), vec![1]), None)];
+            keeper.finish_jobs(Duration::ZERO, &[has_succeeded]);
+            let task = keeper.report_if_due(Duration::ZERO);
+            keeper.is_report_in_doubt = false;
+            match task {
+                Task::Send(report) => Some(report.failing),
+                _ => None,
+            }
+        };
+        // The first report has the size of the disk.
+        let reports = [false, false, false, false, true].map(reported);
+        assert_eq!(reports, [Some(false), None, Some(true), None, Some(false)]);
     }
 
     #[test]

@@ -175,6 +175,8 @@ messages! {
         repair: u64 = [uint64, tag = "14"],
         /// Set by the log: when it last started or reported, in milliseconds since 1970.
         heard: u64 = [uint64, tag = "15"],
+        /// Its repairs fail again and again. Always false before version 1004.
+        failing: bool = [bool, tag = "16"],
     }
 
     /// With a key a client signs its requests.
@@ -319,6 +321,8 @@ messages! {
         missing: Vec<u64> = [uint64, repeated, tag = "8"],
         /// In how many milliseconds it begins to replace their copies.
         repair_in: u64 = [uint64, tag = "9"],
+        /// As [`Store::failing`].
+        failing: bool = [bool, tag = "10"],
     }
 
     /// A store would hold a part.

@@ -11,7 +11,10 @@ use crate::records::{self, STORE, Transaction, numbered};
 
 /// From this version on, the index records that a part is [`Part::damaged`].
 const DAMAGE_RECORDED: u32 = 1002;
-const _: () = assert!(DAMAGE_RECORDED <= crate::VERSION);
+
+/// From this version on, the index records that a store is [`Store::failing`].
+const FAILURES_RECORDED: u32 = 1004;
+const _: () = assert!(FAILURES_RECORDED <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -141,6 +144,7 @@ impl Transaction<'_> {
         // The stores that it cannot reach, and the time at which it will begin to replace their copies.
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);
+        store.failing = report.failing && self.version >= FAILURES_RECORDED;
         self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
             self.change_holders(take.part, |part| add_holder(part, store.id, take))?;

@@ -28,6 +28,10 @@ const UNWRITABLE: &str =
 const ONE_HOLDER: &str = "some files have only one holder. If the number of copies that are short does not fall for two hours, that \
     copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
 
+/// The warning about a store that is [`Store::failing`].
+const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
+    restart that node, or wait an hour";
+
 /// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
 const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 
@@ -154,6 +158,11 @@ impl Health {
                 warnings.push(ONE_HOLDER.to_owned());
             }
         }
+        // Failures matter only while a copy is short. If a part has no good copy, another warning gives the reason for them.
+        let is_repairable = !may_be_unreadable && index.damaged == 0;
+        let has_failures = |it: &&&Store| it.failing && copies_short > 0 && is_repairable;
+        let failing = Vec::from_iter(trusted_reports.iter().filter(has_failures));
+        warnings.extend(failing.iter().map(|it| format!("{} {FAILING}", it.node)));
         // `repair` is the time at which a store will begin to replace the copies of the stores that it misses. Nobody waits for a store
         // that leaves, or is off the list.
         let is_awaited = |it: &StoreHealth| it.is_away && !it.is_leaving;
@@ -165,7 +174,7 @@ impl Health {
         let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
             0 => Some(0),
-            _ if may_be_unreadable || index.damaged > 0 || takers < COPIES => None,
+            _ if !is_repairable || !failing.is_empty() || takers < COPIES => None,
             short => Some(repair_begins_s + repair_seconds(index, short, takers)),
         };
         Health {
@@ -430,6 +439,24 @@ mod tests {
                 assert_eq!(health.look.contains(&UNREADABLE.to_owned()), is_in_doubt);
                 assert_eq!(health.whole_in_s.is_none(), is_in_doubt, "{health:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_person_is_called_when_a_copy_is_short_and_repairs_keep_failing() {
+        let (mut index, mut stores) = five(&[]);
+        stores[1].failing = true;
+        for (on_two, damaged, look, whole_in_s) in [
+            (0, 0, String::new(), Some(0)),
+            (1, 0, format!("n2 {FAILING}"), None),
+            (1, 1, DAMAGED.to_owned(), None),
+        ] {
+            (index.on_two, index.damaged) = (on_two, damaged);
+            let health = Health::at(0, &index, &stores);
+            assert_eq!(
+                (health.look.concat(), health.whole_in_s),
+                (look, whole_in_s)
+            );
         }
     }
 

@@ -190,6 +190,7 @@ fn history() -> Vec<String> {
     log.order(0, start(1, "restored"));
     damage(&mut log);
     origins(&mut log);
+    failing_repairs(&mut log);
     log.lines
 }
 
@@ -249,6 +250,16 @@ fn origins(log: &mut History) {
         put.condition.date = 5;
         log.order(ticket, Order::PutFile(put));
         log.order(0, delete_lease(id, 6, 7));
+    }
+}
+
+/// A store reports that its repairs fail. That is recorded from version 1004 on.
+fn failing_repairs(log: &mut History) {
+    let mut report = Report::default();
+    for (turn, version) in [(11, 1003), (12, 1004)] {
+        log.version = Some(version);
+        (report.by, report.turn, report.failing) = (holder(1), turn, true);
+        log.order(0, Order::Report(report.clone()));
     }
 }
 
@@ -363,6 +374,7 @@ fn keys_and_stores(log: &mut History) {
         compared: true,
         missing: vec![2],
         repair_in: 600_000,
+        failing: false,
     };
     log.order(0, Order::Report(report));
     log.ask(Question::Stores(()));
