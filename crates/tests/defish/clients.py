@@ -406,6 +406,7 @@ def refusals():
     assert post_form("dated", Expires="Tue, 01 Jan 2030 00:00:00 GMT") == 204
     assert other.head_object(Bucket="one", Key="dated")["Expires"].year == 2030
     assert post_form("${filename}") == 501
+    assert post_form("form", "woof", {"If-None-Match": "*"}) == 501
     # Each piece that comes from the network ends as if a boundary began.
     assert post_form("form", "\r" * 8 * MIB) == 204 and body(other.get_object(Bucket="one", Key="form")) == b"\r" * 8 * MIB
     assert post_form("form", "x" * (8 * MIB + 1)) == 400
@@ -414,12 +415,13 @@ def refusals():
     assert status_of(urllib.request.Request(sys.argv[1] + "/one", b"", too_long)) == 400
 
 
-def post_form(name, content="meow", **more):
+def post_form(name, content="meow", headers=(), **more):
     """Sends a file as a browser does, and returns the status."""
     form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
     fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', content)]
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
-    return status_of(urllib.request.Request(form["url"], text.encode(), {"Content-Type": "multipart/form-data; boundary=cut"}))
+    headers = {"Content-Type": "multipart/form-data; boundary=cut", **dict(headers)}
+    return status_of(urllib.request.Request(form["url"], text.encode(), headers))
 
 
 one.create_bucket(Bucket="one")

@@ -1,6 +1,6 @@
 //! What makes buckets and brings files: PUT, and forms of browsers.
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName};
 use defish_core::limits::PARTS;
 use defish_core::model::{Found, Order, Path, Question, Role, Why};
 use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
@@ -20,13 +20,15 @@ impl S3 for Node {
         let (mut put, bucket, key) = (Put::default(), &request.input.bucket, &request.input.key);
         put.path = self.authorize(&request, Role::Writer, bucket, key).await?;
         self.find(&mut put.path).await?;
+        let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
+        let has_condition = request.headers.keys().any(is_condition);
         let (form, mut headers) = (request.input, HeaderMap::new());
         // The library does not tell the name of the browser's file. All such uploads would overwrite one file.
         if form.key.contains("${filename}") {
             let sentence = "the field key must have the whole name, and no ${filename}";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        let has_condition = form.if_match.or(form.if_none_match).is_some();
+        let has_condition = has_condition || form.if_match.or(form.if_none_match).is_some();
         let has_lock =
             form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
         let has_encryption =

@@ -176,7 +176,7 @@ async fn rest_of_file(s3: &Remote, path: &str, etag: &str, from: u64) -> Result<
         header("content-range").is_some_and(|it| it.starts_with(&format!("bytes {from}-")));
     ensure!(
         begins_right && header("etag") == Some(etag),
-        "the download broke off, and other bytes came than its rest: try again"
+        "the download broke off. The request for the rest got the wrong bytes, perhaps from a cache: try again"
     );
     Ok(answer.into_body().into_data_stream())
 }
