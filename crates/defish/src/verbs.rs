@@ -176,10 +176,14 @@ async fn perform(verb: Verb) -> Result<()> {
             disks,
             out,
             copies_of,
-        } => match copies_of.is_empty() {
-            true => rescue::run(&disks, &out),
-            false => rescue::save_copies(&disks, &out, &copies_of),
-        },
+        } => {
+            // Only the user of a node may read its disk, and the same goes for what is taken from it.
+            config::create_only_private_files();
+            match copies_of.is_empty() {
+                true => rescue::run(&disks, &out),
+                false => rescue::save_copies(&disks, &out, &copies_of),
+            }
+        }
         Verb::Keys { verb, raft } => keys::run(raft.index().await?, verb).await,
     }
 }

@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use crate::cluster::Process;
 use crate::disk::NodeDisk;
-use crate::files::{Files, SOON, have_copies};
+use crate::files::{Files, SOON, defish, have_copies};
 
 fn is_called_full(files: &Files, node: &str) -> bool {
     let warning = format!("LOOK: the disk of {node}");
@@ -55,6 +55,45 @@ fn copies_whose_dates_cannot_be_set_are_judged_by_their_bytes() {
 }
 
 #[test]
+fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
+    let mut files = Files::new(3);
+    preload(&mut files, 3, "failing_dates");
+    let hurried = format!("{} --replace-after 1", defish().display());
+    files
+        .cluster
+        .set_for(3, "LEEKY_STATE_MACHINE_COMMAND", &hurried);
+    files.start();
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    for copy in files
+        .cluster
+        .data(3)
+        .join("files/parts")
+        .read_dir()
+        .unwrap()
+    {
+        std::fs::write(copy.unwrap().path(), "rot").unwrap();
+    }
+    files.says(3, &["get", "photos/cat.jpg", &here]);
+    let warns = |files: &Files| files.says(1, &["status"]).contains("LOOK: n3 fails");
+    files
+        .cluster
+        .eventually("status warns", 2 * SOON, |_| warns(&files).then_some(()));
+
+    files.cluster.kill(3);
+    files.cluster.set_for(3, "LD_PRELOAD", "");
+    files.cluster.start(3);
+    files
+        .cluster
+        .eventually("it is repaired", SOON, |it| have_copies(it, 3).ok());
+    assert!(!warns(&files));
+}
+
+#[test]
 fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
     let mut files = Files::new(3);
     let [here, failing] = ["here", "failing"].map(|it| files.file(it));
@@ -80,6 +119,30 @@ fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
         let log = it.log(3, Process::StateMachine);
         log.contains("a sync has failed").then_some(())
     });
+}
+
+#[test]
+fn a_rescue_onto_a_small_disk_leaves_its_room_to_the_files_that_fit() {
+    let files = Files::started(1);
+    let Some(disk) = NodeDisk::new(&files.cluster.folder().join("small"), 16) else {
+        return println!("SKIPPED: mount");
+    };
+    let here = files.file("here");
+    for (name, size) in [("photos/film", 17 << 20), ("photos/poster", 2 << 20)] {
+        std::fs::write(&here, vec![7; size]).unwrap();
+        files.says(1, &["put", &here, name]);
+    }
+    let (data, out) = (files.cluster.data(1), disk.path());
+    let rescued = files.run(
+        1,
+        &["rescue", data.to_str().unwrap(), out.to_str().unwrap()],
+    );
+    assert_eq!(rescued.status.code(), Some(1), "{rescued:?}");
+    let found = out.join("photos").read_dir().unwrap();
+    assert_eq!(
+        Vec::from_iter(found.map(|it| it.unwrap().file_name())),
+        ["poster"]
+    );
 }
 
 #[test]

@@ -129,6 +129,10 @@ fn an_emptied_disk_is_filled_again() {
     assert!(said.starts_with("fotos/: no copy"), "{said}");
     assert!(!said.contains("photos/: no copy"), "{said}");
     files.says(3, &["rescue", &saved, &rescued]);
+    for folder in [&saved, &rescued] {
+        let mode = std::fs::metadata(folder).unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "others may read {folder}");
+    }
     std::fs::copy(format!("{rescued}/photos/cat.jpg"), &back).unwrap();
     assert!(std::fs::read(&back).unwrap() == bytes);
 }

@@ -5,6 +5,7 @@ mod joining;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _, stdout};
+use std::iter::repeat;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -32,27 +33,31 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
     anyhow::ensure!(!is_store, "{} {refusal}", out.display());
     let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
-    for ((bucket, key), versions) in files {
-        let (name, named) = (format!("{bucket}/{key}"), target(out, &bucket, &key));
-        for (newer_versions, (id, parts)) in versions.iter().rev().enumerate() {
-            let places = [named.clone(), named.with_added_extension(id.to_string())];
-            // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`.
-            let renamed = |signs| out.join(format!("{RENAMED}/{id}{}", "+".repeat(signs)));
-            let places = places.into_iter().skip(newer_versions.min(1));
-            let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
-            written += u64::from(result.is_ok());
-            failed += u64::from(result.is_err());
-            match &result {
-                Ok(place) if *place == named => {}
-                Ok(place) => say(format!("a version of {name} is {}", place.display())),
-                Err(error) => say(format!("{name}: {error:#}")),
-            }
-            // Only the parts of a multipart upload have numbers. Nothing on the disks says how many there were.
-            if let Some(last @ 1..) = parts.keys().next_back() {
-                let doubt = "The disks do not tell whether it was completed, or had more parts";
-                let file = result.map_or(name.clone(), |place| place.display().to_string());
-                say(format!("{file} came in parts, up to part {last}. {doubt}"));
-            }
+    // The newest versions come first, or an old version of `log` could take the name of the file `log.7`.
+    let versions = files
+        .iter()
+        .flat_map(|(name, all)| all.iter().rev().enumerate().zip(repeat(name)));
+    let mut versions = Vec::from_iter(versions);
+    versions.sort_by_key(|((newer_versions, _), _)| *newer_versions > 0);
+    for ((newer_versions, (id, parts)), (bucket, key)) in versions {
+        let (name, named) = (format!("{bucket}/{key}"), target(out, bucket, key));
+        let places = [named.clone(), named.with_added_extension(id.to_string())];
+        // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`.
+        let renamed = |signs| out.join(format!("{RENAMED}/{id}{}", "+".repeat(signs)));
+        let places = places.into_iter().skip(newer_versions.min(1));
+        let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
+        written += u64::from(result.is_ok());
+        failed += u64::from(result.is_err());
+        match &result {
+            Ok(place) if *place == named => {}
+            Ok(place) => say(format!("a version of {name} is {}", place.display())),
+            Err(error) => say(format!("{name}: {error:#}")),
+        }
+        // Only the parts of a multipart upload have numbers. Nothing on the disks says how many there were.
+        if let Some(last @ 1..) = parts.keys().next_back() {
+            let doubt = "The disks do not tell whether it was completed, or had more parts";
+            let file = result.map_or(name.clone(), |place| place.display().to_string());
+            say(format!("{file} came in parts, up to part {last}. {doubt}"));
         }
     }
     let note = "Files of up to 1 KiB are in the log, and not on the disks";
@@ -152,11 +157,11 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
         };
         match created {
             Ok(file) => {
+                // On a full disk, the beginning of this file would take the room of the next ones.
+                let written = write(file, parts).inspect_err(|_| _ = fs::remove_file(&unfinished));
+                let faults =
+                    written.context("it cannot be written: keep the disks, and rescue again")?;
                 let path = unfinished.display();
-                let advice = || {
-                    format!("{path} was not written to its end: keep the disks, and rescue again")
-                };
-                let faults = write(file, parts).with_context(advice)?;
                 anyhow::ensure!(
                     faults.is_empty(),
                     "{path} has what could be rescued: {faults}"
@@ -363,6 +368,17 @@ mod tests {
         folder.rescue().unwrap();
         let found = ["b/cat", "b/cat.8", "b/dog"].map(|it| folder.read(it));
         assert_eq!(found, ["new", "old", "second attempt"]);
+    }
+
+    #[test]
+    fn an_old_version_does_not_take_the_name_of_another_file() {
+        let folder = Folder::new();
+        folder.store("parts/7", "log", "old", dated(1, 0, 0));
+        folder.store("parts/8", "log", "new", dated(2, 0, 0));
+        folder.store("parts/9", "log.7", "other", dated(3, 0, 0));
+        folder.rescue().unwrap();
+        let found = ["b/log", "b/log.7", "_renamed/7"].map(|it| folder.read(it));
+        assert_eq!(found, ["new", "other", "old"]);
     }
 
     #[test]
