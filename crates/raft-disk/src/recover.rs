@@ -15,7 +15,7 @@ use crate::KEEP_FILES;
 use crate::damaged_log::DamagedLog;
 use crate::disk::{Disk, DiskError, Doing, NamedFile, names, sync_name};
 use crate::format::{self, BATCH_HEADER_BYTES, BatchHeader, Flaw, Item, LogState, SegmentHeader};
-use crate::replay::{Damage, Replay};
+use crate::replay::{Damage, Lost, Replay};
 use crate::segment::{OpenSegment, is_temporary_segment, segment_name, segment_number};
 use crate::snapshot::{self, Survey};
 use crate::witness::{MemoryLost, Witness, end_is_missing};
@@ -27,14 +27,18 @@ const READ_BYTES: usize = 1 << 20;
 /// The first bytes of a segment, which contain the length of its header.
 const HEADER_START_BYTES: usize = 16;
 
+/// The other way out of a log that cannot be opened.
+const JOIN_ANEW: &str = "Or, if the other nodes have a leader, remove the node's data directory and let it join as a new node. If they have \
+    none, keep it: it may have the last copy of acknowledged writes";
+
 /// Why a log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Something that was durable is no longer what was written. Nothing was changed.
     #[error(
         "the log is damaged at byte {offset} of {path}: {what}. Its entries up to {} are intact. A \
-         node must not start on a log that has lost what it promised: restore this file, or remove \
-         the node's data directory and let it join as a new node. {KEEP_FILES}", intact.index
+         node must not start on a log that has lost what it promised: restore this file. \
+         {JOIN_ANEW}. {KEEP_FILES}", intact.index
     )]
     Damaged {
         /// The file.
@@ -50,8 +54,7 @@ pub enum OpenError {
     },
     /// A whole segment is gone. Nothing was changed.
     #[error(
-        "{path} is missing, although the log goes on after it. Restore it, or remove the node's data \
-         directory and let it join as a new node. {KEEP_FILES}"
+        "{path} is missing, although the log goes on after it. Restore it. {JOIN_ANEW}. {KEEP_FILES}"
     )]
     Missing {
         /// The file.
@@ -62,8 +65,7 @@ pub enum OpenError {
     #[error(
         "the log begins behind entry {base}, with {path}, and no complete snapshot covers what is \
          missing: {found}. Restore a file snapshot-* of this node that covers entry {base} beside it \
-         (or the missing segments of the log), or remove the node's data directory and let it join as \
-         a new node. {KEEP_FILES}"
+         (or the missing segments of the log). {JOIN_ANEW}. {KEEP_FILES}"
     )]
     WithoutSnapshot {
         /// The log's first segment.
@@ -138,8 +140,11 @@ pub(crate) fn recover(
     if let Some(snapshot) = &snapshot {
         replay.drop_damage_covered_by(snapshot.position);
         if !replay.holds(snapshot.position) {
-            // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then.
-            replay.lost.clear();
+            // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then. But if a
+            // repair has left out later entries, it relied on a newer snapshot, which is gone. The entries before those may be out of
+            // date, and the log after them is needed.
+            let needs_newer = |it: &Lost| it.damage.is_none() && it.last > snapshot.position.index;
+            replay.lost.retain(needs_newer);
         }
     }
     // Check the witness before reporting damage. The report leads to a repair, which may reset the witness. After that, nothing
@@ -220,7 +225,7 @@ fn error_for_lost_entries(
         path,
         offset,
         what: what.to_owned(),
-        intact: replay.last_intact(),
+        intact: replay.entry_at(lost.first - 1),
         damaged_log: DamagedLog::new(lost, &replay.terms, snapshot).map(Box::new),
     })
 }

@@ -286,9 +286,14 @@ impl Replay {
         }
     }
 
-    /// The last entry before the first damaged one, or else the last that was read. Its term is 0 if it is unknown.
+    /// The last entry before the first damaged one, or else the last that was read. What a repair has left out is no damage.
     pub(crate) fn last_intact(&self) -> Position {
-        let index = self.lost.first().map_or(self.terms.last, |it| it.first - 1);
+        let damaged = self.lost.iter().find(|it| it.damage.is_some());
+        self.entry_at(damaged.map_or(self.terms.last, |it| it.first - 1))
+    }
+
+    /// The position of an entry. Its term is 0 if it is unknown.
+    pub(crate) fn entry_at(&self, index: Index) -> Position {
         let term = self.terms.term_at(index).unwrap_or(UNKNOWN_TERM);
         Position { index, term }
     }

@@ -12,6 +12,7 @@ use crate::compaction::meta;
 use crate::every_byte::{answer, batches};
 use crate::lives::{snapshots, take};
 use crate::model::{Dice, Model, files, last_segment, nothing, open};
+use crate::snapshots::file_of;
 
 fn entry(index: u64, term: u64) -> Entry {
     Entry {
@@ -276,7 +277,10 @@ fn damage_around_a_snapshot_is_repaired_by_a_peer_that_has_what_follows_it() {
         let (disk, _) = log_of(&groups);
         let last = peer.last();
         let covered = peer.entries[dice.below(last.index) as usize].position();
-        take(&snapshots(&disk), &meta(covered.index, covered.term), 10).unwrap();
+        let older = peer.entries[dice.below(covered.index) as usize].position();
+        for snapshot in [older, covered] {
+            take(&snapshots(&disk), &meta(snapshot.index, snapshot.term), 10).unwrap();
+        }
         let name = last_segment(&disk);
         let mut bytes = disk.contents(&name).unwrap();
         let batches = batches(&bytes);
@@ -314,6 +318,16 @@ fn damage_around_a_snapshot_is_repaired_by_a_peer_that_has_what_follows_it() {
         } else {
             assert_eq!(found.last(), last, "seed {seed}");
             mended += u32::from(!told.is_empty());
+        }
+
+        // The older snapshot is all that is left. It must not be taken for one that replaces the log.
+        drop(store);
+        disk.remove(&file_of(&meta(covered.index, covered.term)))
+            .unwrap();
+        if older != covered
+            && let Ok((_, recovered)) = open(&disk)
+        {
+            assert_eq!(recovered.last, found.last(), "seed {seed}");
         }
     }
     assert!(mended > 100 && replaced > 100, "{mended} and {replaced}");
