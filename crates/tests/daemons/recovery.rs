@@ -233,20 +233,13 @@ fn of_two_who_recover_at_once_one_begins() {
     cluster.put(5, "PUT old one").unwrap();
 }
 
-/// Nodes 2 and 3 were only switched off. They are a majority of the old cluster, and clients know them.
-#[test]
-fn old_nodes_that_return_after_a_recovery_stand_aside() {
-    let mut cluster = Cluster::new(3);
-    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "2000");
-    cluster.start_all();
-    cluster.wait_for_voters(3, SOON);
-    let last = cluster.put(1, "PUT last one").unwrap().index;
-    cluster.wait_for_applied(&[1, 2, 3], last, SOON);
+/// Kills nodes 2 and 3, recovers with node 1, and waits until the two stand aside after their return.
+fn recover_beside_nodes_that_return(cluster: &mut Cluster) {
     cluster.kill(2);
     cluster.kill(3);
-    let done = recover(&cluster, 1, &["--yes"]);
+    let done = recover(cluster, 1, &["--yes"]);
     assert!(done.status.success(), "{done:?}");
-    start_again(&mut cluster, 1);
+    start_again(cluster, 1);
     cluster.put(1, "PUT after recovery").unwrap();
     for old in [2, 3] {
         cluster.start(old);
@@ -260,6 +253,35 @@ fn old_nodes_that_return_after_a_recovery_stand_aside() {
         });
         assert!(alarm.contains("an empty data directory"), "{alarm}");
     }
+}
+
+#[test]
+fn nodes_that_were_kept_against_one_recovery_stand_aside_for_the_next() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    recover_beside_nodes_that_return(&mut cluster);
+    cluster.kill(1);
+    let done = recover(&cluster, 2, &["--withdraw", "--yes"]);
+    assert!(done.status.success(), "{done:?}");
+    cluster.wait_for_leader(&[2, 3], None, SOON);
+    fs::remove_dir_all(&cluster.node(1).data).unwrap();
+    cluster.start(1);
+    let last = cluster.put(2, "PUT last one").unwrap().index;
+    cluster.wait_for_applied(&[1, 2, 3], last, SOON * 2);
+    recover_beside_nodes_that_return(&mut cluster);
+}
+
+/// Nodes 2 and 3 were only switched off. They are a majority of the old cluster, and clients know them.
+#[test]
+fn old_nodes_that_return_after_a_recovery_stand_aside() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "2000");
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    let last = cluster.put(1, "PUT last one").unwrap().index;
+    cluster.wait_for_applied(&[1, 2, 3], last, SOON);
+    recover_beside_nodes_that_return(&mut cluster);
     // A new client that knows all of them finds the cluster that serves.
     let endpoints = cluster
         .numbers()

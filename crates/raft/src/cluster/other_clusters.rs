@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::cluster::membership::MemberView;
-use crate::cluster::recovery::{give_way_to, replaced_by, stands_aside};
+use crate::cluster::recovery::{give_way_to, is_withdrawn, replaced_by, stands_aside};
 use crate::limits::{MAX_DISCOVERED, MAX_LOOKED_AT, SEARCH_PAUSE_MAX, SEARCH_PAUSE_MIN};
 use crate::peers::discover::{DiskReport, discover_at, introducers};
 use crate::say;
@@ -187,9 +187,12 @@ async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Fo
     }
     // An operator may have replaced our cluster by a new one after the loss of a majority (a recovery). Then `give_way_to` makes this
     // node stand aside, unless its cluster has a leader, has had one since this node started, or an operator has chosen to keep it.
-    let mut others = found.others.values();
+    let successors = found
+        .others
+        .values()
+        .filter_map(|it| replaced_by(shared, it));
     if !stands_aside(shared)
-        && let Some(replaced) = others.find_map(|report| replaced_by(shared, report))
+        && let Some(replaced) = successors.min_by_key(|it| is_withdrawn(shared, it))
     {
         give_way_to(shared, replaced).await;
     }

@@ -113,19 +113,18 @@ pub async fn give_way_to(shared: &DaemonState, replaced: Recovery) {
     }
 }
 
-/// Whether this node may give way to a cluster that took the place of its own: it has known no leader since it started,
-/// and no person has decided that its own cluster stays.
-fn gives_way(shared: &DaemonState) -> bool {
+/// Whether a person has given up this very recovery: see [`withdrawn`]. That says nothing about a later one.
+pub fn is_withdrawn(shared: &DaemonState, replaced: &Recovery) -> bool {
     let recovery = locked(&shared.others.recovery).clone();
-    let is_kept = recovery.is_some_and(|it| it.stage == Stage::Done && it.node == shared.id);
-    !shared.core().was_led && !is_kept
+    let kept = recovery.filter(|it| it.stage == Stage::Done && it.node == shared.id);
+    kept.is_some_and(|it| it.cluster_id == replaced.successor)
 }
 
 /// Writes down that another cluster took the place of this node's own, because at a later start the other cluster may not
-/// answer. False: this was not done, because a majority of this node's cluster follows a leader, or because this node has
-/// already promised itself to a recovery.
+/// answer. False: this was not done, because this node has known a leader since it started, a person has given up that
+/// recovery, a majority of this node's cluster follows a leader, or this node has already promised itself to a recovery.
 async fn note_successor(shared: &DaemonState, replaced: Recovery) -> bool {
-    if !gives_way(shared) || others_are_led(shared).await {
+    if shared.core().was_led || is_withdrawn(shared, &replaced) || others_are_led(shared).await {
         return false;
     }
     let _one = shared.others.recovering.lock().await;
@@ -168,29 +167,31 @@ async fn others_are_led(shared: &DaemonState) -> bool {
 }
 
 /// Asks the nodes at the addresses of this cluster's other members, and the introducers, whether they belong to a cluster
-/// that took the place of this node's own (rule: old nodes after a recovery). Older programs do not answer that.
+/// that took the place of this node's own (rule: old nodes after a recovery). Older programs do not answer that. A cluster
+/// that a person has given up is named only if there is no other.
 async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> {
     shared.cluster_id()?;
     // A machine may have a new address under its old name.
     let named = async {
         let named = timeout(SUCCESSOR_DEADLINE, introducers(shared)).await;
-        successor_at(shared, named.unwrap_or_default()).await
+        successors_at(shared, named.unwrap_or_default()).await
     };
-    let (known, named) = tokio::join!(successor_at(shared, addresses(shared)), named);
-    known.or(named)
+    let (known, named) = tokio::join!(successors_at(shared, addresses(shared)), named);
+    let all = known.into_iter().chain(named);
+    all.min_by_key(|(_, replaced)| is_withdrawn(shared, replaced))
 }
 
-async fn successor_at(
+async fn successors_at(
     shared: &DaemonState,
     addresses: impl IntoIterator<Item = SocketAddr>,
-) -> Option<(SocketAddr, Recovery)> {
+) -> Vec<(SocketAddr, Recovery)> {
     let asked = addresses.into_iter().map(|address| async move {
         let deadline = shared.deadline_for(SUCCESSOR_DEADLINE);
         let disk = timeout(deadline, known_at(shared, address)).await;
         Some((address, replaced_by(shared, &disk.ok()??)?))
     });
     let answers = futures_util::future::join_all(asked).await;
-    answers.into_iter().flatten().next()
+    answers.into_iter().flatten().collect()
 }
 
 /// What is to be written down, if the cluster of that node took the place of this node's own.
@@ -449,8 +450,9 @@ fn withdrawn(shared: &DaemonState, promised: &Recovery) -> Recovery {
         successor: promised.cluster_id,
         source: shared.id,
         stage: Stage::Done,
+        // `raft-client status` prints this after "This cluster was".
         note: format!(
-            "a person gave up the recovery that began cluster {}: this one goes on instead",
+            "kept when a person gave up the recovery that began cluster {}",
             promised.successor
         ),
     }
