@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -31,6 +31,16 @@ pub fn program(name: &str) -> PathBuf {
         assert!(built.success(), "the programs could not be built");
     });
     folder.join(name)
+}
+
+/// Compiles a file of C of this crate to a library in `folder`. With that in `LD_PRELOAD`, its functions replace those of the system.
+pub fn compile_for_preload(source: &str, folder: &Path) -> PathBuf {
+    let library = folder.join(source.replace('/', "-")).with_extension("so");
+    let mut compile = Command::new("cc");
+    compile.args(["-shared", "-fPIC", "-o"]).arg(&library);
+    compile.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
+    assert!(compile.status().expect("cc starts").success(), "{source}");
+    library
 }
 
 /// Binds a socket that does not listen, so a program can listen at its address. While it is open, no other test gets its port by chance.

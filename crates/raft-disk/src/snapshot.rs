@@ -262,18 +262,23 @@ impl SnapshotStore {
     /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], or the disk refused.
     pub fn reader(&self, position: Position) -> Result<SnapshotReader, SnapshotError> {
         // Only snapshots in the store's in-memory list count. A file that was found to be damaged is not in that list.
-        let known = self
-            .shared
-            .kept()
-            .complete
-            .contains_key(&sort_key(position));
-        if !known {
+        let is_listed = || {
+            self.shared
+                .kept()
+                .complete
+                .contains_key(&sort_key(position))
+        };
+        if !is_listed() {
             return Err(SnapshotError::Missing(position));
         }
+        // Another thread may be removing the snapshot. If it is still listed after that, somebody else has removed its file.
+        let was_removed = || {
+            let _changing = self.shared.changing();
+            !is_listed()
+        };
         match SnapshotReader::on(&*self.shared.disk, &snapshot_name(position)) {
-            // Another thread has removed the file since the check above.
             Err(SnapshotError::Disk(failure))
-                if failure.reason.kind() == io::ErrorKind::NotFound =>
+                if failure.reason.kind() == io::ErrorKind::NotFound && was_removed() =>
             {
                 Err(SnapshotError::Missing(position))
             }

@@ -1,6 +1,7 @@
 //! Snapshots whose damage shows only when they are read.
 
-use std::os::unix::fs::FileExt;
+use std::fs::Permissions;
+use std::os::unix::fs::{FileExt, PermissionsExt as _};
 use std::path::PathBuf;
 
 use wire::raft as pb;
@@ -8,19 +9,24 @@ use wire::raft as pb;
 use crate::cluster::{Cluster, Process};
 use crate::snapshots::{SOON, leader_of, small, value, write};
 
-/// Flips a byte in the middle of the newest snapshot of a node, or near its beginning.
-fn damage_newest(cluster: &Cluster, number: usize, part: u64) {
+const DAMAGED: &str = "is damaged at byte";
+
+fn newest_snapshot(cluster: &Cluster, number: usize) -> PathBuf {
     let folder = cluster.node(number).data.join("raft");
     let snapshots = std::fs::read_dir(folder).unwrap().filter_map(|file| {
         let path = file.unwrap().path();
         let name = path.file_name()?.to_str()?.strip_prefix("snapshot-")?;
         name.starts_with('0').then_some(path)
     });
-    let newest: PathBuf = snapshots.max().unwrap();
+    snapshots.max().unwrap()
+}
+
+/// Flips a byte in the middle of the newest snapshot of a node, or near its beginning.
+fn damage_newest(cluster: &Cluster, number: usize, part: u64) {
     let file = std::fs::File::options()
         .read(true)
         .write(true)
-        .open(newest)
+        .open(newest_snapshot(cluster, number))
         .unwrap();
     let middle = file.metadata().unwrap().len() / part;
     let mut byte = [0];
@@ -29,7 +35,11 @@ fn damage_newest(cluster: &Cluster, number: usize, part: u64) {
 }
 
 fn three() -> (Cluster, usize, usize) {
-    let mut cluster = Cluster::new(3);
+    started(Cluster::new(3))
+}
+
+/// The cluster, its leader, and another node.
+fn started(mut cluster: Cluster) -> (Cluster, usize, usize) {
     small(&mut cluster);
     cluster.start_all();
     cluster.wait_for_voters(3, SOON);
@@ -62,7 +72,7 @@ fn a_node_that_needs_its_damaged_snapshot_fetches_another() {
     let reply = cluster.query(other, "GET key19", true).unwrap();
     assert_eq!(reply.data, value(199));
     let log = cluster.log(other, Process::Raft);
-    assert!(log.contains("is damaged at byte"), "it was never read");
+    assert!(log.contains(DAMAGED), "it was never read");
     assert!(log.contains("received from"), "no other was fetched");
 }
 
@@ -100,24 +110,50 @@ fn what_is_newer_than_all_others_is_fetched_although_nobody_writes() {
 
 #[test]
 fn a_leader_whose_snapshot_is_damaged_takes_another_for_who_needs_it() {
-    a_leader_takes_another(2);
+    a_leader_takes_another(three(), |it, leader| damage_newest(it, leader, 2), DAMAGED);
 }
 
 #[test]
 fn a_leader_whose_snapshot_is_damaged_in_its_head_takes_another_too() {
-    a_leader_takes_another(1_500);
+    a_leader_takes_another(
+        three(),
+        |it, leader| damage_newest(it, leader, 1_500),
+        DAMAGED,
+    );
 }
 
-fn a_leader_takes_another(part: u64) {
-    let (mut cluster, leader, other) = three();
+#[test]
+fn a_leader_whose_snapshot_is_gone_takes_another() {
+    let remove = |it: &Cluster, leader| std::fs::remove_file(newest_snapshot(it, leader)).unwrap();
+    a_leader_takes_another(three(), remove, "No such file");
+}
+
+#[test]
+fn a_leader_whose_disk_cannot_read_its_snapshot_takes_another() {
+    let mut cluster = Cluster::new(3);
+    let library = tests::compile_for_preload("daemons/bad_sector.c", &cluster.folder());
+    cluster.set("LD_PRELOAD", library.to_str().unwrap());
+    let spoil = |it: &Cluster, leader| {
+        std::fs::set_permissions(newest_snapshot(it, leader), Permissions::from_mode(0o700))
+            .unwrap();
+    };
+    a_leader_takes_another(started(cluster), spoil, "Input/output error");
+}
+
+/// `reason` is what the leader logs about the damage.
+fn a_leader_takes_another(
+    (mut cluster, leader, other): (Cluster, usize, usize),
+    damage: fn(&Cluster, usize),
+    reason: &str,
+) {
     cluster.kill(other);
     write(&cluster, leader, 0..400);
-    damage_newest(&cluster, leader, part);
+    damage(&cluster, leader);
     cluster.start(other);
     is_level(&cluster, leader, other);
     is_level(&cluster, leader, leader);
     let reply = cluster.query(other, "GET key19", true).unwrap();
     assert_eq!(reply.data, value(399));
     let log = cluster.log(leader, Process::Raft);
-    assert!(log.contains("is damaged at byte"), "it was not found out");
+    assert!(log.contains(reason), "it was not found out");
 }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::UNIX_EPOCH;
 
 use crate::cluster::Process;
@@ -16,12 +16,10 @@ fn is_called_full(files: &Files, node: &str) -> bool {
 
 /// Lets a node run with the functions of a file of C in the place of those of the system.
 pub fn preload(files: &mut Files, node: usize, name: &str) {
-    let library = files.file(&format!("{name}.so"));
-    let source = format!("{}/defish/{name}.c", env!("CARGO_MANIFEST_DIR"));
-    let mut compile = Command::new("cc");
-    compile.args(["-shared", "-fPIC", "-o", &library, &source]);
-    assert!(compile.status().unwrap().success());
-    files.cluster.set_for(node, "LD_PRELOAD", &library);
+    let library = tests::compile_for_preload(&format!("defish/{name}.c"), &files.cluster.folder());
+    files
+        .cluster
+        .set_for(node, "LD_PRELOAD", library.to_str().unwrap());
 }
 
 #[test]

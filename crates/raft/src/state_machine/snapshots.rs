@@ -159,13 +159,7 @@ impl Snapshots {
     /// damaged, the snapshot is no longer used, and an alarm is raised.
     fn note_unreadable(&self, position: Position, error: &SnapshotError) -> String {
         let sentence = error.to_string();
-        // An I/O error counts as damage, unless it only means a lack of resources, such as too many open files.
-        let damaged = match error {
-            SnapshotError::Damaged { .. } => true,
-            SnapshotError::Disk(failure) => !failure.is_for_want_of_room(),
-            _ => false,
-        };
-        if damaged {
+        if is_damage(error) {
             self.store.give_up(position, sentence.clone());
             // The task that applies entries then takes or downloads a replacement.
             self.state.wake_applier.notify_one();
@@ -353,4 +347,14 @@ fn check_chunk(
         return Ok(());
     };
     Err(what.to_owned())
+}
+
+/// Whether an error from reading a snapshot means that its file is of no use. An I/O error does, unless it only means a lack of
+/// resources, such as too many open files.
+fn is_damage(error: &SnapshotError) -> bool {
+    match error {
+        SnapshotError::Damaged { .. } => true,
+        SnapshotError::Disk(failure) => !failure.is_for_want_of_room(),
+        _ => false,
+    }
 }

@@ -17,8 +17,8 @@ use tonic::Status;
 use wire::raft::{self as pb, ErrorKind};
 use wire::task::spawn_blocking;
 
-use super::Snapshots;
 use super::serve::send_parts;
+use super::{Snapshots, is_damage};
 use crate::convert;
 use crate::limits::{MAX_SAVES, MAX_SNAPSHOT_STREAMS, SNAPSHOT_PARTS};
 use crate::locked;
@@ -219,7 +219,7 @@ impl Snapshots {
         match read.map_err(|sentence| (ErrorKind::NoSnapshot, sentence))? {
             Ok(reader) => Ok(Some(reader)),
             Err(SnapshotError::Missing(_)) => Ok(None),
-            Err(error @ SnapshotError::Damaged { .. }) => {
+            Err(error) if is_damage(&error) => {
                 // Takes the snapshot out of use, raises an alarm, and has it replaced.
                 self.note_unreadable(position, &error);
                 Ok(None)
@@ -269,7 +269,7 @@ fn send(
 ) -> SavedParts {
     let (sender, parts) = mpsc::channel(SNAPSHOT_PARTS);
     spawn_blocking(move || {
-        if send_parts(&reader, first_part(&reader), &sender) {
+        if matches!(send_parts(&reader, first_part(&reader), &sender), Ok(true)) {
             sent();
         }
         drop((saving, sending));

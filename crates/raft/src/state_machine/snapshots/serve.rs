@@ -1,7 +1,7 @@
 //! Sends this node's snapshots to peers that need entries which are no longer in the log.
 
 use raft_core::{Index, Position};
-use raft_disk::{SnapshotOffer, SnapshotReader};
+use raft_disk::{SnapshotError, SnapshotOffer, SnapshotReader};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -94,17 +94,20 @@ impl Snapshots {
         if must_verify {
             self.verify(position);
         }
-        let state = self.state.clone();
+        let snapshots = self.clone();
         spawn_blocking(move || {
             // Tells `send_parts` where to begin.
             let first = pb::SnapshotPart {
                 offset,
                 ..pb::SnapshotPart::default()
             };
-            let sent_whole = send_parts(&reader, first, &sender);
+            let sent_whole = send_parts(&reader, first, &sender).unwrap_or_else(|error| {
+                snapshots.note_unreadable(position, &error);
+                false
+            });
             drop(permit);
             // Ends what `begin` began. The file is kept a little longer, so that the peer can resume.
-            locked(&state.recently_served).end(position, sent_whole);
+            locked(&snapshots.state.recently_served).end(position, sent_whole);
         });
         Ok(ReceiverStream::new(receiver))
     }
@@ -192,32 +195,34 @@ impl Served {
 
 /// Sends the file of a snapshot to a peer or a client, part by part, from the byte `first.offset` on. The other fields of `first` go
 /// only with the first part: `take` leaves defaults for the later ones. Returns whether the whole file was sent. Blocks the thread.
+///
+/// # Errors
+/// The file cannot be read. The receiver hears that, too.
 pub(super) fn send_parts(
     reader: &SnapshotReader,
     mut first: pb::SnapshotPart,
     sender: &mpsc::Sender<Result<pb::SnapshotPart, Status>>,
-) -> bool {
-    let runtime = Handle::current();
+) -> Result<bool, SnapshotError> {
+    // The timeout keeps a stalled receiver from occupying one of the few transfer slots for ever.
+    let send = |part| {
+        let sent = Handle::current().block_on(timeout(SNAPSHOT_PART_DEADLINE, sender.send(part)));
+        matches!(sent, Ok(Ok(())))
+    };
     let mut offset = first.offset;
     while offset < reader.info().file_bytes {
-        let part = match reader.read_raw(offset, SNAPSHOT_PART_BYTES) {
-            // The file is shorter than expected.
-            Ok(data) if data.is_empty() => return false,
-            Ok(data) => Ok(pb::SnapshotPart {
-                offset,
-                data,
-                ..std::mem::take(&mut first)
-            }),
-            Err(error) => Err(Status::data_loss(error.to_string())),
+        let data = reader.read_raw(offset, SNAPSHOT_PART_BYTES);
+        let data = data.inspect_err(|error| _ = send(Err(Status::data_loss(error.to_string()))))?;
+        let length = data.len() as u64;
+        let part = pb::SnapshotPart {
+            offset,
+            data,
+            ..std::mem::take(&mut first)
         };
-        let is_read_error = part.is_err();
-        let length = part.as_ref().map_or(0, |part| part.data.len() as u64);
-        // The timeout keeps a stalled receiver from occupying one of the few transfer slots for ever.
-        let sent = runtime.block_on(timeout(SNAPSHOT_PART_DEADLINE, sender.send(part)));
-        if is_read_error || !matches!(sent, Ok(Ok(()))) {
-            return false;
+        // Without bytes, the file is shorter than expected.
+        if length == 0 || !send(Ok(part)) {
+            return Ok(false);
         }
         offset += length;
     }
-    true
+    Ok(true)
 }
