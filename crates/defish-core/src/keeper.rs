@@ -42,7 +42,7 @@ const CHECKED_BYTES_OF_A_WALK: u64 = 24 << 30;
 /// be damaged, and its check does not wait for the next walk.
 const UNREAD_IF_SUSPECT: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
 
-/// When so many full walks in a row had a job that failed, the store reports that its repairs fail. One lost copy costs one such walk.
+/// When so many full walks in a row had a repair that failed, the store reports that its repairs fail. One lost copy costs one such walk.
 const FAILED_WALKS_TO_REPORT: u32 = 3;
 
 /// While any node serves clients, a store copies and checks at most so many bytes in a second.
@@ -243,7 +243,7 @@ pub struct Keeper {
     walk_ended: Duration,
     /// The bytes of old copies that this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
     checked_bytes: u64,
-    /// Since the last full walk, a job has failed, or a copy was not on the disk.
+    /// Since the last full walk, copying or checking a part has failed, or a copy was not on the disk.
     has_failed: bool,
     /// For how many full walks in a row that was so.
     failed_walks: u32,
@@ -741,7 +741,7 @@ impl Keeper {
         for (has_succeeded, (job, take)) in results.iter().zip(jobs.by_ref()) {
             if !has_succeeded {
                 self.failed.insert(job.id());
-                self.has_failed = true;
+                self.has_failed |= !matches!(job, Job::Delete(_) | Job::Aside(..));
             }
             match (job, take) {
                 // This store has a good copy, and asks to become a holder.
@@ -1185,6 +1185,15 @@ mod tests {
         // The first report has the size of the disk.
         let reports = [false, false, false, false, true].map(reported);
         assert_eq!(reports, [Some(false), None, Some(true), None, Some(false)]);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_deleted_is_no_failed_repair() {
+        let mut keeper = keeper_that_has_missed_a_part();
+        (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+        keeper.jobs = vec![(Job::Delete(7), None), (Job::Aside(8, None), None)];
+        keeper.finish_jobs(Duration::ZERO, &[false, false]);
+        assert_eq!(keeper.failed_walks, 0);
     }
 
     #[test]
