@@ -22,6 +22,7 @@ pub mod bench;
 pub mod cas;
 pub mod check;
 pub mod credentials;
+mod data_directory;
 pub mod delete;
 pub mod entry;
 pub mod get;

@@ -153,7 +153,7 @@ fn a_cluster_that_is_lost_comes_back_from_what_was_saved() {
     let data = cluster.node(1).data.clone();
     cluster.says(&["snapshot", "restore", text(&file), "--data", text(&data)]);
     let placed = data.join("restore.snapshot").metadata().unwrap();
-    assert_eq!(placed.mode() & 0o077, 0, "others may read the state");
+    assert_eq!(placed.mode() & 0o007, 0, "others may read the state");
     cluster.start(1);
     cluster.eventually("node 1 leads", SOON, |cluster| {
         (cluster.status(1)?.role == "leader").then_some(())

@@ -4,9 +4,9 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use raft_disk::stopped::Stopped;
+use raft_disk::{recovery::RECOVERY_FILE, stopped::Stopped, witness::WITNESS_FILE};
 
-use super::output::Output;
+use super::{data_directory::give_to_node, output::Output};
 use crate::Client;
 use crate::ClientError;
 
@@ -78,6 +78,11 @@ impl Recover {
         }
         survivors.promise().await?;
         let began = survivors.begin(client.deadline()).await?;
+        if let Some(data) = &self.data {
+            for written in [RECOVERY_FILE, &format!("member/{WITNESS_FILE}")] {
+                let _ = give_to_node(data, written);
+            }
+        }
         Ok(Output::line(began.as_bytes()))
     }
 }

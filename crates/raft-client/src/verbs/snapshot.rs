@@ -2,16 +2,16 @@
 
 use std::fmt::Write;
 use std::fs::Permissions;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use raft_disk::KEEP_FILES;
 use raft_disk::restore::{self, RESTORE_FILE};
-use raft_disk::{PART_SUFFIX, Saving, SnapshotInfo, SnapshotReader};
+use raft_disk::{PART_SUFFIX, RealDisk, Saving, SnapshotInfo, SnapshotReader};
 use serde::Serialize;
 
-use super::output::Output;
+use super::{data_directory::give_to_node, output::Output};
 use crate::{Client, ClientError, is_special_file};
 
 /// Saves the replicated state to a file, checks such a file, or begins a new cluster with it
@@ -166,11 +166,11 @@ impl Inspect {
 
 impl Restore {
     fn run(&self) -> Result<Output, ClientError> {
+        // The folders above the data directory get the usual permissions. If they cannot be made, `place` says why.
+        let _ = self.data.parent().map(RealDisk::open);
         config::create_only_private_files();
         let info = restore::place(&self.file, &self.data)?;
-        // If root runs this command, the user of the node must still be able to read the file. Others cannot give a file away.
-        let placed = self.data.join(RESTORE_FILE);
-        let _ = lchown(&placed, self.data.metadata().ok().map(|it| it.uid()), None);
+        let _ = give_to_node(&self.data, RESTORE_FILE);
         let sentence = format!(
             "The state {} waits in {}\n\
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
@@ -178,7 +178,7 @@ impl Restore {
              cluster have expired. When it runs, save a new snapshot: a second restore of this one would give out the same lock \
              tokens again. {KEEP_FILES}",
             as_of(&info),
-            placed.display()
+            self.data.join(RESTORE_FILE).display()
         );
         Ok(Output::line(sentence.as_bytes()))
     }
