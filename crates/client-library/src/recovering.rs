@@ -383,6 +383,9 @@ impl Survivors {
         // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");
+            if lost.node_id != self.source {
+                text += "  The log above is older, of an id that the node has given up. If a volume is not mounted, mount it first\n";
+            }
         }
         for node in self.unseen() {
             let (name, address, reason) = (node.name, node.address, node.reason);

@@ -31,7 +31,7 @@ use crate::retired::RETIRED_FILE;
 use crate::segment::has_log;
 use crate::store::{LogStore, Options};
 use crate::taken_out::TAKEN_OUT_FILE;
-use crate::witness::{MemoryLost, Witness, WitnessError, end_is_missing};
+use crate::witness::{MemoryLost, Missing, Witness, WitnessError, end_is_missing};
 
 /// `member` and the state machine name the folder that they move aside after the first digits of the node's id. This
 /// is how many.
@@ -106,7 +106,7 @@ pub struct Stopped {
     pub promised: Option<Recovery>,
     /// If its daemons were started again, the node could still vote in the old cluster.
     pub may_vote: bool,
-    /// Set if the log lacks entries that the node has once acknowledged.
+    /// Set if the log lacks entries that the node has once acknowledged, under this id or a later one.
     pub lost: Option<MemoryLost>,
     /// No daemon can start on the directory until these are dropped.
     _locks: Vec<DirectoryLock>,
@@ -158,6 +158,21 @@ impl Stopped {
             if let Some(mut best) = found?.into_iter().flatten().max_by_key(end_of_log) {
                 // The locks are held as long as the result lives.
                 best._locks = locks;
+                // The node may have had a newer id since, whose log is missing: perhaps its volume is not mounted.
+                let witness = Witness::read(&*member)?.filter(|it| it.node_id != best.node);
+                if let Some(Witness {
+                    node_id,
+                    cluster_id,
+                    ..
+                }) = witness.filter(|_| best.folder != RAFT_FOLDER)
+                {
+                    best.lost = Some(MemoryLost {
+                        node_id,
+                        cluster_id,
+                        folder: data.path(RAFT_FOLDER),
+                        missing: Missing::Log,
+                    });
+                }
                 return Ok(best);
             }
         }
@@ -261,19 +276,20 @@ impl Stopped {
         }
         // 3. If the node has retired its id, its folders were renamed. Give the folders of the log and of the state machine their
         // original names again. A newer folder that has such a name is renamed aside.
-        if self.folder != RAFT_FOLDER {
-            // The gossip daemon's folder may hold a newer id, so it must go. Without it, that daemon takes the id from the Raft
-            // folder.
+        let (digits, found) = (self.node.to_string(), names(&*self.data, RAFT_FOLDER)?);
+        let digits = digits.get(..RETIRED_DIGITS).unwrap_or(&digits);
+        // The gossip daemon's folder may hold a newer id, so it must go. Without it, that daemon takes the id from the Raft folder.
+        // Each daemon renames its own folder, and a crash may have come after the first.
+        if self.folder != RAFT_FOLDER || found.contains(&format!("member.retired-{digits}")) {
             self.rename_aside("member")?;
+        }
+        if self.folder != RAFT_FOLDER {
             self.restore_folder_name(RAFT_FOLDER, &self.folder)?;
             self.folder = RAFT_FOLDER.to_owned();
         }
-        // The state machine's renamed folder ends with the first digits of the id. If it is missing, the state is rebuilt from
-        // the snapshot and the log.
-        let digits = self.node.to_string();
-        let digits = digits.get(..RETIRED_DIGITS).unwrap_or(&digits);
+        // If the state machine's renamed folder is missing, the state is rebuilt from the snapshot and the log.
         let state = format!("state-machine.retired-{digits}");
-        if names(&*self.data, RAFT_FOLDER)?.contains(&state) {
+        if found.contains(&state) {
             self.restore_folder_name("state-machine", &state)?;
         }
         // 4. The witness file records how far the log once reached, and a shorter log is refused at a start. Reset the file, so

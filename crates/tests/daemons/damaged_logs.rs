@@ -109,6 +109,10 @@ fn a_damaged_node_says_so_and_waits_for_who_has_what_is_missing() {
         status.alarms.iter().any(told).then_some(status)
     });
     assert_eq!(status.role, "damaged");
+    cluster.eventually("it says what helps if that lasts", SOON, |cluster| {
+        let alarms = cluster.status(other)?.alarms.concat();
+        alarms.contains("empty its data directory").then_some(())
+    });
     assert_eq!(health_of(&cluster, other), ServingStatus::NotServing);
     let refused = cluster.put(other, "PUT key0 other").unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unavailable);

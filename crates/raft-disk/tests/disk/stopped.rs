@@ -1,5 +1,6 @@
 //! A new cluster begins with what a stopped node has left (rule: recovery).
 
+use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Entry, HardState, NodeId, Payload, Position, Write};
@@ -156,6 +157,38 @@ fn folders_that_were_moved_aside_are_put_back_whenever_the_power_goes() {
     }
 }
 
+/// The power went when `member` had taken a new id, and `raft` had not moved its folder yet.
+#[test]
+fn a_new_id_of_member_gives_way_to_that_of_the_log() {
+    let disk = SimDisk::new(1);
+    live(Arc::new(disk.clone()));
+    disk.put("member.retired-ab000000", b"of the old id");
+    disk.put("member", b"of the new id");
+    let mut stopped = find(Arc::new(disk.clone())).unwrap();
+    stopped.begin(NEW, String::new()).unwrap();
+    assert_eq!(disk.contents("member"), None);
+}
+
+/// Writes a witness which says that this node has come to entry 9.
+fn write_witness(data: &Path, node: NodeId) {
+    let member = RealDisk::open(data.join("member")).unwrap();
+    let text = format!("leeky-raft witness 1\nnode {node}\ncluster {OLD}\nterm 3\nindex 9\n");
+    let sealed = format!("{text}checksum {:08x}\n", crc32c::crc32c(text.as_bytes()));
+    std::fs::write(member.directory().join(WITNESS_FILE), sealed).unwrap();
+}
+
+/// The volume with the present log is not mounted.
+#[test]
+fn the_log_of_an_earlier_id_is_not_taken_for_the_newest() {
+    let (data, later) = (tempfile::tempdir().unwrap(), NodeId(7));
+    let aside = data.path().join(format!("raft-retired-{NODE}"));
+    live(Arc::new(RealDisk::open(aside).unwrap()));
+    assert_eq!(Stopped::open(data.path()).unwrap().lost, None);
+    write_witness(data.path(), later);
+    let lost = Stopped::open(data.path()).unwrap().lost;
+    assert_eq!(lost.map(|it| it.node_id), Some(later));
+}
+
 #[test]
 fn only_a_directory_that_nobody_uses_and_that_has_a_log_is_taken() {
     let data = tempfile::tempdir().unwrap();
@@ -172,10 +205,7 @@ fn only_a_directory_that_nobody_uses_and_that_has_a_log_is_taken() {
     assert!(matches!(refused, StoppedError::Running(_)), "{refused}");
     drop(lock);
     // The witness knows of more than the log holds.
-    let member = RealDisk::open(path.join("member")).unwrap();
-    let text = format!("leeky-raft witness 1\nnode {NODE}\ncluster {OLD}\nterm 3\nindex 9\n");
-    let sealed = format!("{text}checksum {:08x}\n", crc32c::crc32c(text.as_bytes()));
-    std::fs::write(member.directory().join(WITNESS_FILE), sealed).unwrap();
+    write_witness(path, NODE);
     let mut stopped = Stopped::open(path).unwrap();
     assert_eq!((stopped.node, stopped.last), (NODE, LAST));
     assert!(stopped.lost.is_some() && !stopped.may_vote);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use config::Config;
 use raft_core::NodeId;
 use raft_core::repair::{Repair, Step};
-use raft_disk::{DamagedLog, Identity, OpenError, RealDisk, RepairError};
+use raft_disk::{DamagedLog, Identity, KEEP_FILES, OpenError, RealDisk, RepairError};
 use wire::raft::{self as pb};
 
 use crate::clients::listeners::Listeners;
@@ -20,6 +20,10 @@ use crate::node::links::connect;
 use crate::out_of_service::OutOfService;
 use crate::say;
 use crate::shared::DaemonState;
+
+/// The advice when no node has helped. They may all have compacted the missing entries.
+const IF_IT_LASTS: &str = "If this lasts while the other nodes have a leader, stop this node and empty its data directory: it then joins as \
+    a new node";
 
 /// The damage, and who repairs it.
 struct Damage {
@@ -137,7 +141,10 @@ impl Damage {
             }
             match failures.is_empty() {
                 true => self.say("no other node is known"),
-                false => self.say(&failures.join("; ")),
+                false => self.say(&format!(
+                    "{}. {IF_IT_LASTS}. {KEEP_FILES}",
+                    failures.join("; ")
+                )),
             }
             tokio::time::sleep(REPAIR_PAUSE).await;
         }
