@@ -105,7 +105,7 @@ impl Health {
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
         // A report is trusted unless it is old, or a later one calls its sender unreachable. A store is *away* if most trusted reports
         // of the others miss it.
-        let trusted_reports = witnesses(stores);
+        let trusted_reports = witnesses(stores, index.first);
         let store_rows = stores.iter().map(|store| StoreHealth {
             store: store.id,
             node: store.node.clone(),
@@ -244,12 +244,16 @@ fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
-fn witnesses(stores: &[Store]) -> Vec<&Store> {
+/// Nor does what it has reported to the cluster before a recovery or a restore, where its `start` was below `first_id`.
+fn witnesses(stores: &[Store], first_id: u64) -> Vec<&Store> {
     let is_outdated = |store: &Store| {
         let mut later = stores.iter().filter(|it| it.heard > store.heard);
         later.any(|it| it.missing.contains(&store.id) || it.heard - store.heard > REPORT_AGE_MAX_MS)
     };
-    stores.iter().filter(|it| !is_outdated(it)).collect()
+    stores
+        .iter()
+        .filter(|it| it.start >= first_id && !is_outdated(it))
+        .collect()
 }
 
 /// Whether most of the other witnesses miss a store. So two that cannot reach each other, and can be reached by the rest, are not away.
@@ -471,6 +475,17 @@ mod tests {
     }
 
     #[test]
+    fn what_a_store_has_reported_before_a_recovery_calms_nobody() {
+        let (mut index, mut stores) = five(&[]);
+        // Store 1 has started in the new cluster. It reaches store 5, which still runs in the old one.
+        stores[0] = store(1, &[2, 3, 4], 600_000);
+        (stores[0].heard, stores[0].start, index.first) = (9, 100, 100);
+        let health = Health::at(0, &index, &stores);
+        let away = Vec::from_iter(health.stores.iter().map(|it| it.is_away));
+        assert_eq!(away, [false, true, true, true, false]);
+    }
+
+    #[test]
     fn two_that_only_miss_each_other_are_there() {
         let stores = [store(1, &[2], 0), store(2, &[1], 0), store(3, &[], 0)];
         let health = Health::at(20, &index(&[]), &stores);
@@ -502,7 +517,7 @@ mod tests {
         stores[0] = store(1, &[4, 5], 600_000);
         stores[0].heard = stores[4].heard + 1;
         let health = Health::at(0, &index, &stores);
-        assert_eq!(witnesses(&stores).len(), 1);
+        assert_eq!(witnesses(&stores, 0).len(), 1);
         assert!(!health.look.concat().contains("cannot reach"), "{health:?}");
     }
 

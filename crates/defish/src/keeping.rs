@@ -64,7 +64,7 @@ impl Node {
                 Task::EnterCluster => {
                     disk.enter_cluster(&started.index.cluster)?;
                     tracing::warn!(
-                        "this disk was of another cluster. Parts that the log does not know are in files/aside: `defish rescue` \
+                        "this disk was of another cluster. Any parts that the log does not know are in files/aside: `defish rescue` \
                          writes them out, and they come back if a snapshot is restored that knows them"
                     );
                     Done::Nothing

@@ -82,7 +82,13 @@ impl Security {
         let newer = Arc::new(secrets.web_identity(id, &names)?);
         let Some(installed) = self.identity() else {
             // The first certificate. Also write the CA certificate to a file, with which S3 clients verify the node.
-            std::fs::write(config.data_dir.join(AUTHORITY), secrets.authority())?;
+            let path = config.data_dir.join(AUTHORITY);
+            // If the disk is read-only or full, the old file stays whole, and the store serves all the same.
+            let new = path.with_extension("new");
+            let written = std::fs::write(&new, secrets.authority());
+            if let Err(error) = written.and_then(|()| std::fs::rename(new, &path)) {
+                tracing::error!("check this disk: cannot write {path:?}: {error}");
+            }
             let _ = self.identity.set(newer);
             return Ok(());
         };

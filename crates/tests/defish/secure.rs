@@ -23,6 +23,12 @@ fn a_stranger_reaches_no_byte() {
     files.key.push(("AWS_CA_BUNDLE".to_owned(), authority));
     let path = installed();
     use_by(&files, &path, "secure.py", &[files.s3(1)]);
+
+    // A node that cannot write that file anew, as on a read-only disk, serves all the same.
+    files.cluster.kill(2);
+    std::fs::create_dir(files.cluster.data(2).join(AUTHORITY).with_extension("new")).unwrap();
+    files.cluster.start(2);
+    files.await_stores(2, 3);
     let back = files.file("back");
     files.says(2, &["get", "one/large", &back]);
     assert_eq!(std::fs::metadata(back).unwrap().len(), 3 << 20);

@@ -70,9 +70,10 @@ impl Options {
         let mut authority = Vec::new();
         if is_secure {
             let file = self.authority.trim_end_matches('\r');
-            authority = std::fs::read(file).with_context(|| {
-                format!("AWS_CA_BUNDLE must name the file authority.crt of a node, and {file:?} cannot be read")
-            })?;
+            let advice = "AWS_CA_BUNDLE must name the file authority.crt of a node";
+            ensure!(!file.is_empty(), "{advice}, and is not set");
+            authority = std::fs::read(file)
+                .with_context(|| format!("{advice}, and {file:?} cannot be read"))?;
         }
         ensure!(
             !self.key.is_empty() && !self.secret.is_empty(),
