@@ -333,6 +333,31 @@ fn a_state_that_went_astray_answers_nobody_after_a_restart() {
     assert_eq!(first.data, "4", "its own state has 5");
 }
 
+/// The others stop, so it becomes the only voter. If it served its state, they would take that for the right one when they return.
+#[test]
+fn an_only_voter_remembers_that_its_state_went_astray() {
+    let mut three = Three::start();
+    let leader = leader_of(&three.cluster);
+    let [astray, other] = three.others(leader)[..] else {
+        panic!("three nodes")
+    };
+    three.drift(astray, 1);
+    three.cluster.put(leader, "abc").unwrap();
+    let cluster = &mut three.cluster;
+    let mark = cluster.node(astray).data.join("raft/astray");
+    cluster.eventually("it is written down", COMPARED, |_| {
+        mark.exists().then_some(())
+    });
+    for number in [other, leader] {
+        cluster.terminate(number, Process::Raft, SOON);
+    }
+    cluster.kill_process(astray, Process::Raft);
+    cluster.start_process(astray, Process::Raft);
+    cluster.wait_for_leader(&[astray], None, SOON);
+    three.alarm(astray, "before this node started again");
+    three.cluster.query(astray, "total", true).unwrap_err();
+}
+
 /// One node has a newer program, which has the same answers and another hash of the state.
 #[test]
 fn the_states_of_different_programs_are_not_compared() {

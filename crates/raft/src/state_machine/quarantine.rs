@@ -107,12 +107,14 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
         .parse()
         .ok()
         .filter(|_| its_cluster == cluster.to_string())?;
-    if shared.recovery_promise().is_some() || shared.core().latest.all_voters().len() < 2 {
-        return None; // In a disaster recovery, or as the only voter, this node cannot get a better state.
+    // Learners count: voters that have stopped become learners, and bring the right state when they return.
+    if shared.recovery_promise().is_some() || shared.core().latest.members().len() < 2 {
+        return None; // In a disaster recovery, or without any other member, this node cannot get a better state.
     }
     let sentence = format!(
         "{STATE_DIFFERS}: it was found out before this node started again. It answers no clients until it has the state of \
-         another node"
+         another node. If all other nodes are lost, remove {} and restart this node: it then serves its own state",
+        path(shared).display()
     );
     // Sets the quarantine, and raises its alarm.
     show(shared, sentence);
