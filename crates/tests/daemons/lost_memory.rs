@@ -300,6 +300,25 @@ fn the_only_voter_waits_for_its_log() {
     assert_eq!(id(&cluster, 1), before);
 }
 
+/// A cluster has grown from one node, and that one still has `FoundAlone`.
+#[test]
+fn a_node_that_has_given_up_its_id_founds_no_second_cluster_at_once() {
+    let mut cluster = written(3);
+    cluster.kill(1);
+    std::fs::remove_dir_all(folder(&cluster, 1, "raft")).unwrap();
+    cluster.set_for(1, "LEEKY_FOUND_ALONE", "true");
+    cluster.start(1);
+    cluster.exited(1, Process::Raft, SOON);
+    // So that it cannot hear of its cluster before it decides.
+    cluster.kill_all();
+    cluster.start(1);
+    cluster.eventually("it waits", SOON, |cluster| {
+        let log = cluster.log(1, Process::Raft);
+        log.contains("lobby: this node was in a cluster before")
+            .then_some(())
+    });
+}
+
 /// The others began a new cluster meanwhile, with a saved snapshot. Whether that took the place of
 /// the old one, a person has to say; the node says how.
 #[test]

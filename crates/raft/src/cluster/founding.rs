@@ -5,7 +5,7 @@
 //!
 //! Any other node with an empty disk founds a cluster only if it is the first of its introducers, another node has answered
 //! that its disk is empty, too, and nobody has named an existing cluster for `DiscoveryWindow` since then. With
-//! `FoundAlone` it founds one at once, for use as a single node. All other nodes wait: the leader of a cluster finds
+//! `FoundAlone` it founds one at once, for use as a single node, unless it was in a cluster before. All other nodes wait: the leader of a cluster finds
 //! empty nodes by gossip, and takes them in.
 //!
 //! When this process has heard of a cluster, it never founds one, because the nodes of that cluster may be away for a
@@ -18,6 +18,7 @@ use std::time::Duration;
 use config::Config;
 use futures_util::future::join_all;
 use raft_core::{ClusterId, Input, NodeId, most};
+use raft_disk::retired::RETIRED_FILE;
 use raft_node::entries::KNOCK_INTERVAL;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -46,7 +47,7 @@ pub struct FoundingFacts {
     empty_node_seen_at: Option<Duration>,
     /// A living node has not said yet what is on its disk.
     has_silent_node: bool,
-    /// Its last cluster dissolved in favour of another one.
+    /// Its last cluster dissolved in favour of another one, or goes on without its old id.
     gave_way: bool,
     heard_cluster: Option<ClusterId>,
 }
@@ -108,7 +109,7 @@ impl FoundingFacts {
         // This node's previous cluster dissolved itself in favour of another cluster. Give that one time to show up.
         if self.gave_way && now < longest_wait {
             return FoundingStep::Wait(
-                "waiting for the cluster that the last one here gave way to",
+                "this node was in a cluster before: waiting for that one, or for the one that it gave way to",
             );
         }
         // The node is configured to be a single-node cluster.
@@ -222,7 +223,9 @@ fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts
         facts.see_empty(Duration::ZERO);
     }
     // An earlier cluster of this node dissolved itself in favour of another cluster. The node then first waits for that one.
-    if !locked(&shared.others.ended).is_empty() {
+    // So does a node that has given up its id: it may have begun alone, and its cluster has grown since.
+    let had_other_id = config.found_alone && config.data_dir.join(RETIRED_FILE).exists();
+    if had_other_id || !locked(&shared.others.ended).is_empty() {
         facts.gave_way();
     }
     facts
