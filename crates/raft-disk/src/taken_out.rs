@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use raft_core::NodeId;
 
 use crate::disk::{DiskError, read_text, replace};
+use crate::identity::Identity;
 use crate::real::RealDisk;
 use crate::retired;
 
@@ -72,7 +73,9 @@ pub fn read(data: &Path, folder: &str) -> Result<Standing, retired::RetiredError
         let marker = data.join(TAKEN_OUT_FILE);
         return Ok(Standing::Out { node, marker });
     }
-    match marked_node_in(data.join(folder))? {
+    // A folder without an identity is not moved aside, so the second file may be left from an earlier id.
+    let present = Identity::node_id_on(&RealDisk::read_only(data.join(folder))).unwrap_or_default();
+    match marked_node_in(data.join(folder))?.filter(|node| present.is_none_or(|it| it == *node)) {
         Some(node) if retired::read(data)? != Some(node) => Ok(Standing::WantedBack(node)),
         _ => Ok(Standing::In),
     }
@@ -102,6 +105,12 @@ mod tests {
         assert_eq!(read(data, "raft").unwrap(), Standing::WantedBack(node));
         // Its folder is moved aside at the next start, and until then nothing is to be done twice.
         retired::write(data, node).unwrap();
+        assert_eq!(read(data, "raft").unwrap(), Standing::In);
+
+        // The folder had no identity, so it has stayed, and has got the next id. Later that is retired, too.
+        let folder = RealDisk::open(data.join("raft")).unwrap();
+        Identity::open_or_create(std::sync::Arc::new(folder), Some(other)).unwrap();
+        retired::write(data, other).unwrap();
         assert_eq!(read(data, "raft").unwrap(), Standing::In);
     }
 }
