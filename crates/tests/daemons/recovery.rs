@@ -272,6 +272,35 @@ fn nodes_that_were_kept_against_one_recovery_stand_aside_for_the_next() {
     recover_beside_nodes_that_return(&mut cluster);
 }
 
+#[test]
+fn a_withdrawal_holds_against_a_cluster_that_came_of_the_withdrawn_one() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    recover_beside_nodes_that_return(&mut cluster);
+    // Node 1 begins a third cluster, after its second one has lost the majority.
+    let joined = [cluster.add(), cluster.add()];
+    joined.iter().for_each(|it| cluster.start(*it));
+    cluster.eventually("the new nodes vote", SOON * 2, |cluster| {
+        let status = cluster.status(1).filter(|it| !it.joint)?;
+        let voters = status.nodes.iter().filter(|it| it.standing == "voter");
+        (voters.count() == 3).then_some(())
+    });
+    joined.iter().for_each(|it| cluster.kill(*it));
+    let done = recover(&cluster, 1, &["--yes"]);
+    assert!(done.status.success(), "{done:?}");
+    start_again(&mut cluster, 1);
+
+    cluster.kill(1);
+    let done = recover(&cluster, 2, &["--withdraw", "--yes"]);
+    assert!(done.status.success(), "{done:?}");
+    cluster.kill_all();
+    cluster.start(1);
+    cluster.wait_for_leader(&[1], None, SOON);
+    [2, 3].into_iter().for_each(|it| cluster.start(it));
+    cluster.wait_for_leader(&[2, 3], None, SOON);
+}
+
 /// Nodes 2 and 3 were only switched off. They are a majority of the old cluster, and clients know them.
 #[test]
 fn old_nodes_that_return_after_a_recovery_stand_aside() {

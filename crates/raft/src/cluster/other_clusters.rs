@@ -190,11 +190,11 @@ async fn handle_other_clusters(shared: &DaemonState, ours: ClusterId, found: &Fo
     let successors = found
         .others
         .values()
-        .filter_map(|it| replaced_by(shared, it));
+        .filter(|it| replaced_by(shared, it).is_some());
     if !stands_aside(shared)
-        && let Some(replaced) = successors.min_by_key(|it| is_withdrawn(shared, it))
+        && let Some(other) = successors.min_by_key(|it| is_withdrawn(shared, it))
     {
-        give_way_to(shared, replaced).await;
+        give_way_to(shared, other).await;
     }
     update_alarm(shared, ours, found, &meetings, is_led)
 }

@@ -94,8 +94,8 @@ pub async fn drive(shared: Arc<DaemonState>, mut driver: Driver) {
     if let Some(recovery) = shared.recovery_promise() {
         driver.stand_aside();
         show(&shared, Some(&recovery));
-    } else if let Some((address, replaced)) = find_successor(&shared).await {
-        if note_successor(&shared, replaced).await {
+    } else if let Some((address, other)) = find_successor(&shared).await {
+        if note_successor(&shared, &other).await {
             driver.stand_aside();
         } else {
             // The search for other clusters looks at that address, and raises an alarm if it finds one.
@@ -106,31 +106,34 @@ pub async fn drive(shared: Arc<DaemonState>, mut driver: Driver) {
 }
 
 /// Another cluster says that it took the place of this node's own cluster.
-pub async fn give_way_to(shared: &DaemonState, replaced: Recovery) {
-    if note_successor(shared, replaced).await {
+pub async fn give_way_to(shared: &DaemonState, other: &DiskReport) {
+    if note_successor(shared, other).await {
         // If the daemon is stopping, it reads this from its disk at the next start.
         shared.tell_core(Input::StandAside(true)).await;
     }
 }
 
-/// Whether a person has given up this very recovery: see [`withdrawn`]. That says nothing about a later one.
-pub fn is_withdrawn(shared: &DaemonState, replaced: &Recovery) -> bool {
+/// Whether a person has given up the cluster of that `other` node, or one from which it was recovered: see [`withdrawn`]. That says
+/// nothing about a later recovery of this node's cluster.
+pub fn is_withdrawn(shared: &DaemonState, other: &DiskReport) -> bool {
     let recovery = locked(&shared.others.recovery).clone();
     let kept = recovery.filter(|it| it.stage == Stage::Done && it.node == shared.id);
-    kept.is_some_and(|it| it.cluster_id == replaced.successor)
+    kept.is_some_and(|it| {
+        other.cluster == Some(it.cluster_id) || other.predecessors.contains(&it.cluster_id)
+    })
 }
 
 /// Writes down that another cluster took the place of this node's own, because at a later start the other cluster may not
 /// answer. False: this was not done, because this node has known a leader since it started, a person has given up that
 /// recovery, a majority of this node's cluster follows a leader, or this node has already promised itself to a recovery.
-async fn note_successor(shared: &DaemonState, replaced: Recovery) -> bool {
-    if shared.core().was_led || is_withdrawn(shared, &replaced) || others_are_led(shared).await {
+async fn note_successor(shared: &DaemonState, other: &DiskReport) -> bool {
+    if shared.core().was_led || is_withdrawn(shared, other) || others_are_led(shared).await {
         return false;
     }
     let _one = shared.others.recovering.lock().await;
-    if stands_aside(shared) {
+    let Some(replaced) = replaced_by(shared, other).filter(|_| !stands_aside(shared)) else {
         return false;
-    }
+    };
     if let Err((_, sentence)) = store(shared, Some(replaced)).await {
         shared.end(Ending::Failed(sentence));
     }
@@ -169,7 +172,7 @@ async fn others_are_led(shared: &DaemonState) -> bool {
 /// Asks the nodes at the addresses of this cluster's other members, and the introducers, whether they belong to a cluster
 /// that took the place of this node's own (rule: old nodes after a recovery). Older programs do not answer that. A cluster
 /// that a person has given up is named only if there is no other.
-async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> {
+async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, DiskReport)> {
     shared.cluster_id()?;
     // A machine may have a new address under its old name.
     let named = async {
@@ -178,17 +181,17 @@ async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, Recovery)> 
     };
     let (known, named) = tokio::join!(successors_at(shared, addresses(shared)), named);
     let all = known.into_iter().chain(named);
-    all.min_by_key(|(_, replaced)| is_withdrawn(shared, replaced))
+    all.min_by_key(|(_, other)| is_withdrawn(shared, other))
 }
 
 async fn successors_at(
     shared: &DaemonState,
     addresses: impl IntoIterator<Item = SocketAddr>,
-) -> Vec<(SocketAddr, Recovery)> {
+) -> Vec<(SocketAddr, DiskReport)> {
     let asked = addresses.into_iter().map(|address| async move {
         let deadline = shared.deadline_for(SUCCESSOR_DEADLINE);
-        let disk = timeout(deadline, known_at(shared, address)).await;
-        Some((address, replaced_by(shared, &disk.ok()??)?))
+        let disk = timeout(deadline, known_at(shared, address)).await.ok()??;
+        replaced_by(shared, &disk).map(|_| (address, disk))
     });
     let answers = futures_util::future::join_all(asked).await;
     answers.into_iter().flatten().collect()
@@ -397,7 +400,9 @@ async fn refuse_if_successor_may_exist(
 ) -> Result<(), CallError> {
     let refuse = |sentence: String| Err((ErrorKind::NoRecovery, sentence));
     // Asks the other members and the seed nodes whether they belong to a cluster that has replaced this one.
-    if let Some((address, Recovery { successor, .. })) = find_successor(shared).await {
+    if let Some((address, other)) = find_successor(shared).await
+        && let Some(successor) = other.cluster
+    {
         return refuse(format!(
             "the new cluster, {successor}, exists: {address} belongs to it"
         ));
