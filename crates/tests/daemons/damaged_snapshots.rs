@@ -140,6 +140,22 @@ fn a_leader_whose_disk_cannot_read_its_snapshot_takes_another() {
     a_leader_takes_another(started(cluster), spoil, "Input/output error");
 }
 
+#[test]
+fn a_backup_ends_with_the_error_of_a_disk_that_cannot_read_any_snapshot() {
+    let mut cluster = Cluster::new(1);
+    let library = tests::compile_for_preload("daemons/bad_sector.c", &cluster.folder());
+    cluster.set("LD_PRELOAD", library.to_str().unwrap());
+    cluster.set("ALL_SNAPSHOTS_ARE_BAD", "yes");
+    cluster.set("LEEKY_FOUND_ALONE", "true");
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    write(&cluster, 1, 0..20);
+    let file = cluster.folder().join("saved");
+    let refused = cluster.raft_client(&["snapshot", "save", file.to_str().unwrap()]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("Input/output error"), "{said}");
+}
+
 /// `reason` is what the leader logs about the damage.
 fn a_leader_takes_another(
     (mut cluster, leader, other): (Cluster, usize, usize),

@@ -164,7 +164,9 @@ impl Snapshots {
             // The task that applies entries then takes or downloads a replacement.
             self.state.wake_applier.notify_one();
             say!(warn, "SNAPSHOT-X", "{sentence}");
-            self.shared.alarm(DAMAGE_ALARM, Some(sentence.clone()));
+            let advice = "This snapshot is not used any more. If you put a good copy back, restart this node";
+            self.shared
+                .alarm(DAMAGE_ALARM, Some(format!("{sentence}. {advice}")));
         }
         sentence
     }

@@ -104,11 +104,20 @@ impl Snapshots {
     ) -> Result<SavedParts, CallError> {
         // Limits the number of concurrent transfers.
         let permits = self.permits()?;
-        // If the snapshot turns out to be damaged or deleted, wait for the next one.
+        // If the snapshot turns out to be damaged or deleted, wait for the next one. After damage, do that only once: on a failing
+        // disk, all further ones would be damaged, too.
+        let mut was_damaged = false;
         let mut reader = loop {
             let position = self.wait_for_snapshot(index, deadline).await?;
-            if let Some(reader) = self.open_verified(position).await? {
-                break reader;
+            let error = match self.open_verified(position).await? {
+                Ok(reader) => break reader,
+                Err(SnapshotError::Missing(_)) => continue,
+                Err(error) => error,
+            };
+            // Takes a damaged snapshot out of use, raises an alarm, and has it replaced.
+            let sentence = self.note_unreadable(position, &error);
+            if !is_damage(&error) || std::mem::replace(&mut was_damaged, true) {
+                return Err((ErrorKind::NoSnapshot, sentence));
             }
         };
         let recent_clients = self.state.recent_backup_clients.clone();
@@ -206,26 +215,20 @@ impl Snapshots {
         Err((ErrorKind::Unsupported, sentence.to_owned()))
     }
 
-    /// Opens the snapshot at `position` for a client's backup, and reads the whole file once to verify its checksums. Returns
-    /// `Ok(None)` if the file was deleted or is damaged. The caller then waits for another snapshot.
-    async fn open_verified(&self, position: Position) -> Result<Option<SnapshotReader>, CallError> {
+    /// Opens the snapshot at `position` for a client's backup, and reads the whole file once to verify its checksums. The inner
+    /// error says why the file is of no use.
+    async fn open_verified(
+        &self,
+        position: Position,
+    ) -> Result<Result<SnapshotReader, SnapshotError>, CallError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
             let reader = store.reader(position)?;
             reader.verify()?;
             Ok::<_, SnapshotError>(reader)
         });
-        let read = read.await.map_err(|error| error.to_string());
-        match read.map_err(|sentence| (ErrorKind::NoSnapshot, sentence))? {
-            Ok(reader) => Ok(Some(reader)),
-            Err(SnapshotError::Missing(_)) => Ok(None),
-            Err(error) if is_damage(&error) => {
-                // Takes the snapshot out of use, raises an alarm, and has it replaced.
-                self.note_unreadable(position, &error);
-                Ok(None)
-            }
-            Err(error) => Err((ErrorKind::NoSnapshot, error.to_string())),
-        }
+        read.await
+            .map_err(|error| (ErrorKind::NoSnapshot, error.to_string()))
     }
 
     /// Somebody waits for a snapshot as of `index` or later. That index is committed.
