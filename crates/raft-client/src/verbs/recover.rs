@@ -4,9 +4,9 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use raft_disk::{recovery::RECOVERY_FILE, stopped::Stopped, witness::WITNESS_FILE};
+use raft_disk::stopped::Stopped;
 
-use super::{data_directory::give_to_node, output::Output};
+use super::{data_directory::give_files_to_node, output::Output};
 use crate::Client;
 use crate::ClientError;
 
@@ -51,11 +51,19 @@ pub struct Recover {
 }
 
 impl Recover {
+    pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
+        let result = self.recover(client).await;
+        if let Some(data) = &self.data {
+            give_files_to_node(data);
+        }
+        result
+    }
+
     /// Runs `raft-client recover`, the disaster recovery for a cluster that has permanently lost the majority of its voters.
     /// Shows the surviving nodes and what may be lost, asks for a confirmation, freezes the logs of the survivors (`promise`),
     /// and starts a new cluster from the most up-to-date log. With `--withdraw` it only cancels an earlier attempt, and unfreezes
     /// the nodes.
-    pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
+    async fn recover(&self, client: &mut Client) -> Result<Output, ClientError> {
         // `--data` names the directory of a node that does not run, whose log is to be used.
         let stopped = self.data.as_deref().map(Stopped::open).transpose();
         let stopped = stopped.map_err(|error| ClientError::NoRecovery(error.to_string()))?;
@@ -78,11 +86,6 @@ impl Recover {
         }
         survivors.promise().await?;
         let began = survivors.begin(client.deadline()).await?;
-        if let Some(data) = &self.data {
-            for written in [RECOVERY_FILE, &format!("member/{WITNESS_FILE}")] {
-                let _ = give_to_node(data, written);
-            }
-        }
         Ok(Output::line(began.as_bytes()))
     }
 }

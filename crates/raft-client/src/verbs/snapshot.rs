@@ -11,7 +11,7 @@ use raft_disk::restore::{self, RESTORE_FILE};
 use raft_disk::{PART_SUFFIX, RealDisk, Saving, SnapshotInfo, SnapshotReader};
 use serde::Serialize;
 
-use super::{data_directory::give_to_node, output::Output};
+use super::{data_directory::give_files_to_node, output::Output};
 use crate::{Client, ClientError, is_special_file};
 
 /// Saves the replicated state to a file, checks such a file, or begins a new cluster with it
@@ -169,8 +169,9 @@ impl Restore {
         // The folders above the data directory get the usual permissions. If they cannot be made, `place` says why.
         let _ = self.data.parent().map(RealDisk::open);
         config::create_only_private_files();
-        let info = restore::place(&self.file, &self.data)?;
-        let _ = give_to_node(&self.data, RESTORE_FILE);
+        let placed = restore::place(&self.file, &self.data);
+        give_files_to_node(&self.data);
+        let info = placed?;
         let sentence = format!(
             "The state {} waits in {}\n\
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
