@@ -29,7 +29,7 @@ const HEADER_START_BYTES: usize = 16;
 
 /// The other way out of a log that cannot be opened.
 const JOIN_ANEW: &str = "Or, if the other nodes have a leader, remove the node's data directory and let it join as a new node. If they have \
-    none, keep it: it may have the last copy of acknowledged writes";
+    no leader, keep the directory: it may have the last copy of acknowledged writes";
 
 /// Why a log cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -214,7 +214,7 @@ fn error_for_lost_entries(
     snapshot: Option<&SnapshotMeta>,
 ) -> Option<OpenError> {
     let lost = replay.lost.first()?;
-    let left_out = "entries are needed that an earlier repair has left out";
+    let left_out = "entries are needed that an earlier repair has left out. If a file snapshot-* is missing or damaged, put that back";
     let (path, offset, what) = match &lost.damage {
         Some((damage, _)) => (disk.path(&damage.name), damage.start, damage.what),
         // An earlier repair has left these entries out, because they were not needed then. No bytes are damaged now, so the

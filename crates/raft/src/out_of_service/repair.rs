@@ -22,8 +22,8 @@ use crate::say;
 use crate::shared::DaemonState;
 
 /// The advice when no node has helped. They may all have compacted the missing entries.
-const IF_IT_LASTS: &str = "If this lasts while the other nodes have a leader, stop this node and empty its data directory: it then joins as \
-    a new node";
+const IF_IT_LASTS: &str = "If this lasts for several minutes while the other nodes have a leader, stop this node and empty its data \
+    directory: it then joins as a new node";
 
 /// The damage, and who repairs it.
 struct Damage {
