@@ -22,7 +22,7 @@ pub fn give_files_to_node(data: &Path) {
     }
 }
 
-/// If the file `name` belongs to this user, lets only those read it who may write to the data directory. The node is among them.
+/// If the file `name` belongs to this user, lets only those use it who may write to the data directory. The node is among them.
 fn give_to_node(data: &Path, name: &str) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(data.join(name), flags, Mode::empty())?);
@@ -35,9 +35,7 @@ fn give_to_node(data: &Path, name: &str) -> io::Result<()> {
     let _ = fchown(&file, None, Some(folder.gid()));
     // The bits that let the group and all others write. The bit before each lets them read.
     let writers = folder.mode() & 0o022;
-    file.set_permissions(Permissions::from_mode(
-        0o600 | (writers & 0o020) | writers << 1,
-    ))
+    file.set_permissions(Permissions::from_mode(0o600 | writers | writers << 1))
 }
 
 #[cfg(test)]
@@ -49,7 +47,7 @@ mod tests {
         let data = tempfile::tempdir()?;
         // This works only for root.
         let _ = std::os::unix::fs::chown(&data, Some(1234), Some(5678));
-        for (of_folder, of_file) in [(0o755, 0o600), (0o2775, 0o660), (0o777, 0o664)] {
+        for (of_folder, of_file) in [(0o755, 0o600), (0o2775, 0o660), (0o777, 0o666)] {
             std::fs::set_permissions(&data, Permissions::from_mode(of_folder))?;
             let name = format!("file-{of_folder}");
             let file = File::create(data.path().join(&name))?;
