@@ -333,10 +333,8 @@ fn a_state_that_went_astray_answers_nobody_after_a_restart() {
     assert_eq!(first.data, "4", "its own state has 5");
 }
 
-/// The others stop, so it becomes the only voter. If it served its state, they would take that for the right one when they return.
-#[test]
-fn an_only_voter_remembers_that_its_state_went_astray() {
-    let mut three = Three::start();
+/// Lets one node go astray. Then the two others stop, so it becomes the only voter. Returns that node.
+fn leave_a_wrong_state_alone(three: &mut Three) -> usize {
     let leader = leader_of(&three.cluster);
     let [astray, other] = three.others(leader)[..] else {
         panic!("three nodes")
@@ -351,11 +349,32 @@ fn an_only_voter_remembers_that_its_state_went_astray() {
     for number in [other, leader] {
         cluster.terminate(number, Process::Raft, SOON);
     }
-    cluster.kill_process(astray, Process::Raft);
-    cluster.start_process(astray, Process::Raft);
-    cluster.wait_for_leader(&[astray], None, SOON);
-    three.alarm(astray, "before this node started again");
-    three.cluster.query(astray, "total", true).unwrap_err();
+    astray
+}
+
+/// If it served its state, the others would take that for the right one when they return.
+#[test]
+fn an_only_voter_remembers_that_its_state_went_astray() {
+    let mut three = Three::start();
+    let astray = leave_a_wrong_state_alone(&mut three);
+    // The first time, it runs the log again, and goes astray again.
+    for _ in 0..2 {
+        three.cluster.kill_process(astray, Process::Raft);
+        three.machines[astray - 1].end_life();
+        three.cluster.start_process(astray, Process::Raft);
+        three.cluster.wait_for_leader(&[astray], None, SOON);
+        three.alarm(astray, "before this node started again");
+        // It compares its state meanwhile.
+        let begun = Instant::now();
+        while begun.elapsed() < ALARMED {
+            three.cluster.query(astray, "total", false).unwrap_err();
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+    for number in three.others(astray) {
+        three.cluster.start_process(number, Process::Raft);
+    }
+    three.alarm(astray, "it differs from a majority");
 }
 
 /// One node has a newer program, which has the same answers and another hash of the state.

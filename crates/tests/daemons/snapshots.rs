@@ -251,7 +251,7 @@ impl Machine {
         }
     }
 
-    fn end_life(&self) {
+    pub fn end_life(&self) {
         self.end_life.send_modify(|life| *life += 1);
     }
 }

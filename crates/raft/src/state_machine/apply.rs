@@ -160,6 +160,7 @@ impl Apply {
             return quarantine::write(&self.shared, cluster, index).await;
         }
         self.awaits_comparison = false;
+        quarantine::forget(&self.shared).await;
         let queries = self.connection.as_ref().map(Connection::queries);
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.queries = queries);
@@ -266,8 +267,10 @@ impl Apply {
     /// If its state had differed from that of the other nodes (`quarantine`), it gets entries but no queries, until a new comparison
     /// has passed.
     async fn begin(&mut self, applied: Index) {
-        // A wrong state has been replaced by now, so delete the file that marks it, if there is one.
-        quarantine::forget(&self.shared).await;
+        // The file that marks a wrong state stays until a comparison has passed: the new state may be as wrong as the old one.
+        if self.shared.machine.borrow().quarantine.is_none() {
+            quarantine::forget(&self.shared).await;
+        }
         let Some(connection) = &self.connection else {
             return;
         };

@@ -196,7 +196,11 @@ impl Comparison {
             self.compared_up_to = (generation, index);
             return quarantine::end(&self.shared, index);
         }
-        let configuration = self.shared.core().latest;
+        let is_in_doubt = self.shared.machine.borrow().quarantine.is_some();
+        let configuration = match is_in_doubt {
+            true => quarantine::judges(&self.shared),
+            false => self.shared.core().latest,
+        };
         let mut marks = self.ask_voters(&configuration, after, index).await;
         marks.insert(self.shared.id, own_mark.clone());
         // This resets the counter. The arms in which the series of ties goes on set it again.

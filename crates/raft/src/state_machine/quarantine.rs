@@ -2,8 +2,9 @@
 //! [`crate::state_machine::comparison`] finds it out, and [`raft_node::commits`] decides what the state machine needs.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use raft_core::{ClusterId, Index, NodeId};
+use raft_core::{ClusterId, Configuration, Index, NodeId};
 use raft_disk::RealDisk;
 use wire::task::spawn_blocking;
 
@@ -70,6 +71,17 @@ pub fn end(shared: &DaemonState, index: Index) {
     }
 }
 
+/// The configuration whose voters can show this node the right state. The only voter must not take its own word for it: then the
+/// learners count, too. They are probably the voters that have found its state wrong, and have stopped since.
+pub fn judges(shared: &DaemonState) -> Arc<Configuration> {
+    let mut latest = shared.core().latest;
+    if latest.all_voters() == [shared.id].into() {
+        let all = Arc::make_mut(&mut latest);
+        all.voters.append(&mut all.learners);
+    }
+    latest
+}
+
 fn path(shared: &DaemonState) -> PathBuf {
     shared.config.data_dir.join(FOLDER).join(FILE)
 }
@@ -90,7 +102,7 @@ pub async fn write(shared: &DaemonState, cluster: ClusterId, index: Index) {
     }
 }
 
-/// The state was replaced.
+/// The state is not in doubt any more.
 pub async fn forget(shared: &DaemonState) {
     // Mostly there is no such file.
     let _ = tokio::fs::remove_file(path(shared)).await;

@@ -21,6 +21,7 @@ use crate::net::{self, status_line};
 use crate::node::driver::FETCH_ALARM;
 use crate::node::links::connect;
 use crate::say;
+use crate::state_machine::quarantine;
 
 impl Snapshots {
     /// Fetches the snapshot that the leader offers, unless another one is being fetched. The leader repeats the offer
@@ -31,7 +32,7 @@ impl Snapshots {
 
     /// Fetches a snapshot as of `at_least` or later from any node that has one. `first` is asked before the others.
     pub fn pull_another(&self, at_least: Index, first: Option<NodeId>) {
-        let voters = self.shared.core().latest.all_voters().into_iter();
+        let voters = quarantine::judges(&self.shared).all_voters().into_iter();
         let mut voters: Vec<NodeId> = voters.filter(|node| *node != self.shared.id).collect();
         voters.sort_by_key(|node| Some(*node) == first); // The last one is asked first.
         self.fetch(Fetch::from_any(voters, at_least));
