@@ -384,7 +384,7 @@ impl Survivors {
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");
             if lost.node_id != self.source {
-                text += "  The log above is older, of an id that the node has given up. If a volume is not mounted, mount it first\n";
+                text += "  The log above is an old one: the node has had a new id since. If a volume is not mounted, mount it first\n";
             }
         }
         for node in self.unseen() {

@@ -262,12 +262,8 @@ impl SnapshotStore {
     /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], or the disk refused.
     pub fn reader(&self, position: Position) -> Result<SnapshotReader, SnapshotError> {
         // Only snapshots in the store's in-memory list count. A file that was found to be damaged is not in that list.
-        let is_listed = || {
-            self.shared
-                .kept()
-                .complete
-                .contains_key(&sort_key(position))
-        };
+        let key = sort_key(position);
+        let is_listed = || self.shared.kept().complete.contains_key(&key);
         if !is_listed() {
             return Err(SnapshotError::Missing(position));
         }

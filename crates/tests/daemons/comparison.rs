@@ -377,6 +377,33 @@ fn an_only_voter_remembers_that_its_state_went_astray() {
     three.alarm(astray, "it differs from a majority");
 }
 
+#[test]
+fn a_tie_with_the_only_learner_does_not_end_the_quarantine_of_the_only_voter() {
+    let mut three = Three::start();
+    let astray = leave_a_wrong_state_alone(&mut three);
+    let [gone, right] = three.others(astray)[..] else {
+        panic!("three nodes")
+    };
+    three.machines[astray - 1].end_life();
+    let endpoint = three.cluster.address(astray).to_string();
+    three
+        .cluster
+        .says(&["--endpoints", &endpoint, "leave", &format!("n{gone}")]);
+    three.cluster.start_process(right, Process::Raft);
+    three.alarm(astray, "nobody can say which state is right");
+    three.cluster.query(astray, "total", false).unwrap_err();
+
+    three
+        .cluster
+        .says(&["--endpoints", &endpoint, "leave", &format!("n{astray}")]);
+    let read = three
+        .cluster
+        .eventually("the right state serves", COMPARED, |cluster| {
+            cluster.query(right, "total", false).ok()
+        });
+    assert_eq!(read.data, "3");
+}
+
 /// One node has a newer program, which has the same answers and another hash of the state.
 #[test]
 fn the_states_of_different_programs_are_not_compared() {

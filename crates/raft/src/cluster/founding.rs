@@ -5,8 +5,8 @@
 //!
 //! Any other node with an empty disk founds a cluster only if it is the first of its introducers, another node has answered
 //! that its disk is empty, too, and nobody has named an existing cluster for `DiscoveryWindow` since then. With
-//! `FoundAlone` it founds one at once, for use as a single node, unless it was in a cluster before. All other nodes wait: the leader of a cluster finds
-//! empty nodes by gossip, and takes them in.
+//! `FoundAlone` it founds one at once, for use as a single node, unless it was in a cluster before. All other nodes
+//! wait: the leader of a cluster finds empty nodes by gossip, and takes them in.
 //!
 //! When this process has heard of a cluster, it never founds one, because the nodes of that cluster may be away for a
 //! long time. Two clusters are still possible, if all nodes of the first one are silent during the whole window.

@@ -125,7 +125,8 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
     }
     let sentence = format!(
         "{STATE_DIFFERS}: it was found out before this node started again. It answers no clients until it has the state of \
-         another node. If all other nodes are lost, remove {} and restart this node: it then serves its own state",
+         another node. If it is the only voter and cannot get one, let another node take over: `raft-client leave` this one. If all \
+         other nodes are lost, remove {} and restart this node: it then serves its own state",
         path(shared).display()
     );
     // Sets the quarantine, and raises its alarm.
