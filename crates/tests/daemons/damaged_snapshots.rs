@@ -164,6 +164,20 @@ fn a_leader_takes_another(
 ) {
     cluster.kill(other);
     write(&cluster, leader, 0..400);
+    // After this, no snapshot is being written that could take the place of the damaged one.
+    let (endpoint, file) = (
+        cluster.address(leader).to_string(),
+        cluster.folder().join("saved"),
+    );
+    cluster.says(&[
+        "--endpoints",
+        &endpoint,
+        "--timeout",
+        "20s",
+        "snapshot",
+        "save",
+        file.to_str().unwrap(),
+    ]);
     damage(&cluster, leader);
     cluster.start(other);
     is_level(&cluster, leader, other);
