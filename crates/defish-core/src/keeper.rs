@@ -42,7 +42,8 @@ const CHECKED_BYTES_OF_A_WALK: u64 = 24 << 30;
 /// be damaged, and its check does not wait for the next walk.
 const UNREAD_IF_SUSPECT: Duration = Duration::from_secs(50 * 365 * 24 * 3600);
 
-/// When so many full walks in a row had a repair that failed, the store reports that its repairs fail. One lost copy costs one such walk.
+/// A store reports that its repairs fail when that has happened in so many full walks in a row. One failure is normal: the walk that
+/// finds a copy gone counts as failed, and the next one makes the copy anew.
 const FAILED_WALKS_TO_REPORT: u32 = 3;
 
 /// While any node serves clients, a store copies and checks at most so many bytes in a second.

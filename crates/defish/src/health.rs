@@ -244,7 +244,7 @@ fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
-/// Nor does what it has reported to the cluster before a recovery or a restore, where its `start` was below `first_id`.
+/// After a recovery or a restore, reports to the old cluster do not count either. The `start` of their stores is below `first_id`.
 fn witnesses(stores: &[Store], first_id: u64) -> Vec<&Store> {
     let is_outdated = |store: &Store| {
         let mut later = stores.iter().filter(|it| it.heard > store.heard);

@@ -177,7 +177,7 @@ async fn perform(verb: Verb) -> Result<()> {
             out,
             copies_of,
         } => {
-            // Only the user of a node may read its disk, and the same goes for what is taken from it.
+            // Other users cannot read a node's files, so they must not read the rescued ones either.
             config::create_only_private_files();
             match copies_of.is_empty() {
                 true => rescue::run(&disks, &out),

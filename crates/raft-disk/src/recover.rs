@@ -140,9 +140,9 @@ pub(crate) fn recover(
     if let Some(snapshot) = &snapshot {
         replay.drop_damage_covered_by(snapshot.position);
         if !replay.holds(snapshot.position) {
-            // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then. But if a
-            // repair has left out later entries, it relied on a newer snapshot, which is gone. The entries before those may be out of
-            // date, and the log after them is needed.
+            // The log lacks the snapshot's last entry, so the snapshot will replace the whole log. No damage matters then.
+            // There is one exception: a repair has left out entries after this snapshot, because a newer snapshot covered them. That
+            // one is gone now. The log must then be refused and not replaced, because it may end with acknowledged entries.
             let needs_newer = |it: &Lost| it.damage.is_none() && it.last > snapshot.position.index;
             replay.lost.retain(needs_newer);
         }

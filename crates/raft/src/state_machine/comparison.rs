@@ -229,8 +229,8 @@ impl Comparison {
                 self.ties_in_a_row = earlier_ties + 1;
                 // The next comparison covers only the entries after `index`.
                 self.compared_up_to = (generation, index);
-                // No majority can show that this state is wrong, so it may serve clients like the others. But the only voter would
-                // then be that majority, and its state would replace the learner's.
+                // No majority can show that this state is wrong, so it may serve clients like the others. The only voter stays in
+                // quarantine: a learner compares itself with the voters alone, and would take the wrong state for the right one.
                 if is_final && self.shared.core().latest.all_voters() != [self.shared.id].into() {
                     quarantine::end(&self.shared, index);
                 }
