@@ -1,7 +1,8 @@
 //! [`Client`] makes all calls. It finds a node, follows the leader, and retries when a retry is safe.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +14,7 @@ use wire::raft::{
     SecureRequest, SetDateReply, SkipReply, TokensReply, TokensRequest,
 };
 
-use crate::basics::{hex, until};
+use crate::basics::{hex, locked, until};
 use crate::connection::{Connections, connect_deadline};
 use crate::credentials::Credentials;
 use crate::endpoints::{Endpoint, Resolved, resolve};
@@ -23,6 +24,9 @@ use crate::notice::Notice;
 use crate::request::{Reply, Request, Via, exchange};
 use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::sessions::{Number, Sessions};
+
+/// A node that has failed slowly is asked last for so long. Otherwise one that hangs could use up the timeout of each call.
+const AVOID_TIME: Duration = Duration::from_secs(60);
 
 /// No further attempt begins when less time is left (or less than a quarter of the timeout): it would probably get no
 /// answer, and turn a clear "not written" into "unknown".
@@ -64,8 +68,6 @@ pub struct Client {
     /// The node that has answered the last entry of this client, and the index of that entry.
     #[doc(hidden)]
     pub last_entry: Option<(SocketAddr, u64)>,
-    /// An address that is asked last, because its node broke off an answer.
-    pub(crate) avoided: Option<SocketAddr>,
     /// The leader that the last reply named, while there was no connection to it.
     connecting_leader: Option<Leader>,
     /// A leader that takes no calls of this client, which has no credential. Other nodes forward them.
@@ -80,6 +82,8 @@ pub struct Client {
 pub(crate) struct SharedByClones {
     pub(crate) connections: Connections,
     sessions: Arc<Sessions>,
+    /// When an attempt has last failed slowly at each of these addresses: see [`AVOID_TIME`].
+    failed_at: Mutex<BTreeMap<SocketAddr, Instant>>,
     /// The cluster that answered first.
     pub(crate) cluster_id: OnceLock<Bytes>,
     /// The endpoints were asked whether they belong to one cluster.
@@ -131,7 +135,6 @@ impl Client {
             leader: None,
             last_answered: None,
             last_entry: None,
-            avoided: None,
             connecting_leader: None,
             denied_by: None,
             redirected: false,
@@ -435,6 +438,7 @@ impl Client {
             tried.push(address);
             // The time for connecting is shared among the remaining addresses.
             let addresses_left = to_try.len() + 1;
+            let half_time = Instant::now() + until(deadline).min(request.time_limit()) / 2;
             let attempt = self.attempt(address, request, deadline, addresses_left);
             let failure = match attempt.await {
                 Ok(reply) => return Some(Ok(reply)),
@@ -449,6 +453,9 @@ impl Client {
             // This node has failed, so it is no longer the first choice.
             self.leader.take_if(|leader| leader.address == address);
             self.last_answered.take_if(|last| *last == address);
+            if Instant::now() >= half_time {
+                self.avoid(address);
+            }
             if let CallFailure::Refused(refusal) = failure
                 && refusal.kind == ErrorKind::NotLeader
                 && let Some(leader) = refusal.leader
@@ -460,6 +467,11 @@ impl Client {
                 self.redirect(leader, deadline, &mut to_try).await;
             }
         }
+    }
+
+    /// Makes `address` the last of the endpoints, for [`AVOID_TIME`].
+    pub(crate) fn avoid(&self, address: SocketAddr) {
+        locked(&self.shared.failed_at).insert(address, Instant::now());
     }
 
     /// Whether too little time is left before `deadline` for another attempt to send a request.
@@ -498,7 +510,9 @@ impl Client {
         };
         attempts.round.unresolved = resolved.unresolved;
         let mut addresses = resolved.addresses;
-        addresses.sort_by_key(|address| Some(*address) == self.avoided);
+        let mut failed_at = locked(&self.shared.failed_at);
+        failed_at.retain(|_, at| at.elapsed() < AVOID_TIME);
+        addresses.sort_by_key(|address| failed_at.get(address).copied());
         addresses
     }
 

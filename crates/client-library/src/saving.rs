@@ -71,11 +71,12 @@ impl Client {
                 Err(TransferError::OfFile(error)) => return Err(error.into()),
                 Err(TransferError::OfNode(reason)) => reason,
             };
-            // `last_answered` is the node that sent the parts. It becomes `avoided`, so the other nodes are asked first.
+            // `last_answered` is the node that sent the parts.
             if let Some(address) = self.last_answered.take() {
                 reason = format!("the transfer from {address} was cut: {reason}");
                 self.shared.connections.close(address, None);
-                (self.leader, self.avoided) = (None, Some(address));
+                self.leader = None;
+                self.avoid(address);
             }
             let time_left = until(deadline);
             if time_left <= PAUSE {

@@ -73,6 +73,25 @@ async fn a_node_that_hangs_leaves_time_for_another() {
     );
 }
 
+/// Each call has time for only one node, as the renewals of a short lock have.
+#[tokio::test]
+async fn the_next_call_does_not_begin_at_nodes_that_hang() {
+    let nodes = [Fake::start().await, Fake::start().await];
+    let well = Fake::start().await;
+    let client = client(&[&nodes[0], &nodes[1], &well], 1000);
+    for node in &nodes {
+        (0..100).for_each(|_| _ = node.will(Step::Hang));
+    }
+    // Three calls are enough, unless the machine is busy.
+    for _ in 0..20 {
+        // As in a server, which makes a clone for each request.
+        if client.clone().put_entry(ENTRY).await.is_ok() {
+            break;
+        }
+    }
+    assert!(!well.entries().is_empty());
+}
+
 #[tokio::test]
 async fn registering_may_be_repeated_freely_and_leaves_no_doubt() {
     let node = Fake::start().await;

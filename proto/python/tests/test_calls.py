@@ -94,6 +94,29 @@ def test_an_entry_whose_answer_is_lost_is_applied_once():
     assert len({ask.address for ask in cluster.asked[1:4]}) == 3, "each node is tried once in a round"
 
 
+@pytest.mark.parametrize("failure", [SILENT, refusal("OUTCOME_UNKNOWN")])
+def test_the_next_call_does_not_begin_at_nodes_that_took_all_the_time(failure):
+    class TwoHang(Cluster):
+        def do(self, step):
+            if step.address == "n3:1":
+                return super().do(step)
+            self.now += step.seconds
+            return failure
+
+    cluster = TwoHang()
+    cluster.calls = calls.Calls(2.0, lambda: cluster.now)
+    for _ in range(2):
+        with pytest.raises(NotWritten):
+            cluster.put()
+    assert cluster.put() == b"1"
+
+
+def test_nodes_that_have_refused_at_once_are_asked_before_one_that_hangs():
+    cluster = Cluster(SILENT, refusal("NO_LEADER"), refusal("NO_LEADER"))
+    cluster.put()
+    assert [ask.address for ask in cluster.asked[:4]] == ["n1:1", "n2:1", "n3:1", "n2:1"]
+
+
 def test_what_is_known_when_the_time_is_up():
     cluster = Cluster(None, *[SILENT] * 99)
     with pytest.raises(OutcomeUnknown, match="connected, but no answer in time"):

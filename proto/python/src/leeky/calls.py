@@ -48,6 +48,9 @@ LAST_WRITE_ROUND_SECONDS = 0.5
 #: Nodes that disagree about the leader could send us in circles.
 REDIRECTS_MAX = 4
 
+#: A node that has failed slowly is asked last for so long. Otherwise one that hangs could use up each timeout.
+AVOID_SECONDS = 60.0
+
 #: Sessions that wait for their next entry. There are as many as calls at the same time.
 SESSIONS_MAX = 1024
 
@@ -174,6 +177,8 @@ class Calls:
         self._home = ""
         self._leader = ""
         self._addresses: list[str] = []
+        #: Until when each of these addresses is asked after the others.
+        self._avoided: dict[str, float] = {}
         self._sessions: list[_Session] = []
 
     def put(self, entry: bytes) -> Steps:
@@ -235,6 +240,7 @@ class Calls:
                     has_resolved = True
                     self._addresses = (yield self._resolve(deadline)) or self._addresses
                     queue = [address for address in self._addresses if address not in tried]
+                    queue.sort(key=lambda address: max(self._avoided.get(address, begun), begun))
                     continue
                 left = deadline - self._now()
                 if left <= (LAST_ATTEMPT_SECONDS if heard else 0):
@@ -246,6 +252,7 @@ class Calls:
                 request = wire.message(f"raft.v1.{method}Request")(
                     cluster_id=self._cluster, timeout_ms=answer_ms, **fields
                 )
+                asked_at = self._now()
                 reply = yield Ask(address, method, request, seconds)
                 if not isinstance(reply, Failure):
                     self._cluster = self._cluster or reply.cluster_id
@@ -255,6 +262,8 @@ class Calls:
                     return reply
                 if address in (self._leader, self._home):
                     self._leader = self._home = ""
+                if self._now() - asked_at >= seconds / 2:
+                    self._avoid(address)
                 is_hopeless = is_hopeless and (reply.is_refused or reply.kind == "DENIED")
                 wait = max(wait, reply.retry_after)
                 if method != "PutEntry" and reply.leaves_doubt:
@@ -277,6 +286,12 @@ class Calls:
             if next_round + LAST_ATTEMPT_SECONDS >= until or next_round + reserve >= deadline:
                 raise _error(heard, doubt)
             yield Sleep(wait)
+
+    def _avoid(self, address: str) -> None:
+        # A new dictionary, because other threads may be reading the old one.
+        now = self._now()
+        others = {other: until for other, until in self._avoided.items() if until > now}
+        self._avoided = {**others, address: now + AVOID_SECONDS}
 
     def _resolve(self, deadline: float) -> Resolve:
         # The rest of the time is for the nodes that are known by their addresses.
