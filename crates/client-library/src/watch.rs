@@ -25,6 +25,10 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(2);
 /// is more, so that a cluster without a majority does not look like one that has nothing to tell.
 const SETTLED: Duration = Duration::from_secs(10);
 
+/// The timeout must last for at least so many streams in a row that deliver nothing, and end before [`SETTLED`]. Otherwise a quiet
+/// watch would have no time left to find another node when its node restarts.
+const QUIET_STREAMS: u32 = 4;
+
 /// The changes of one log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
@@ -130,7 +134,9 @@ impl Watch<'_> {
             }
             if open.since.elapsed() >= SETTLED {
                 self.reset_retries();
-            } else if self.give_up_at.is_some() {
+            } else if let Some(deadline) = &mut self.give_up_at {
+                let counted = self.client.options.timeout / QUIET_STREAMS;
+                *deadline += open.since.elapsed().saturating_sub(counted);
                 self.reopen_pause = (self.reopen_pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
             }
         }

@@ -168,6 +168,17 @@ async fn a_watch_that_stands_for_a_while_and_tells_nothing_is_no_success() {
 }
 
 #[tokio::test]
+async fn a_watch_that_was_quiet_for_longer_than_the_timeout_goes_on_at_another_node() {
+    let (first, second) = (Fake::start().await, Fake::start().await);
+    *first.node.watch_stands.lock().unwrap() = Duration::from_millis(2500);
+    ends_each_watch(&first);
+    second.will_tell(vec![told(4, &[]), told(5, &["a"])]);
+    let mut client = client(&[&first, &second], 2000);
+    let mut watch = client.watch("WATCH".into(), 5);
+    assert_eq!(next(&mut watch).await.unwrap(), changes(5, &["a"]));
+}
+
+#[tokio::test]
 async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
     let node = Fake::start().await;
     ends_each_watch(&node);
