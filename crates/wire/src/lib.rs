@@ -42,6 +42,9 @@ pub use patience::{patience, patience_ms};
 mod process_group;
 pub use process_group::{ProcessGroup, explain_start};
 
+mod signals;
+pub use signals::ignores_signal;
+
 mod unary;
 
 pub mod calls;

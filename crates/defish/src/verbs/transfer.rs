@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use rustix::process::Signal;
 use signal_hook::iterator::Signals;
 use tokio::fs::File;
 
@@ -82,12 +82,10 @@ pub fn standard_stream(
 /// Catches the signals that tell this process to end: Ctrl-C, `kill`, and a terminal that closes. Those that it was told to ignore, as
 /// by `nohup`, stay ignored.
 pub fn ending_signals() -> io::Result<Signals> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|it| it.strip_prefix("SigIgn:\t"));
-    // One bit for each signal, and the first signal has the number 1. If that is not known, `nohup` may have been used.
-    let ignored = ignored.and_then(|it| u128::from_str_radix(it, 16).ok());
-    let is_heeded = |it: &i32| ignored.map_or(*it != SIGHUP, |bits| bits >> (it - 1) & 1 == 0);
-    Signals::new([SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_heeded))
+    // If the system does not say, `nohup` may have been used.
+    let is_heeded = |it: &Signal| !wire::ignores_signal(*it).unwrap_or(*it == Signal::HUP);
+    let signals = [Signal::HUP, Signal::INT, Signal::TERM].into_iter();
+    Signals::new(signals.filter(is_heeded).map(Signal::as_raw))
 }
 
 /// The name that a file has until it is whole. It is random, because several processes may write a file with the same name. A long

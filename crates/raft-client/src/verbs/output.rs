@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use bytes::Bytes;
+use rustix::process::Signal;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use wire::raft::ResultKind;
@@ -79,19 +80,22 @@ pub(super) fn print(part: &[u8]) -> Result<bool, ClientError> {
 }
 
 /// Waits until a person interrupts this command, somebody terminates it, or its terminal is closed. From this call on, the
-/// signals for it no longer end the process by themselves, so the command can clean up.
+/// signals for it no longer end the process by themselves, so the command can clean up. Under `nohup`, a closed terminal does nothing.
 pub(super) fn interruption() -> Result<impl Future<Output = ()>, ClientError> {
     let watch = |kind| {
         signal(kind).map_err(|error| ClientError::Io(format!("cannot wait for signals: {error}")))
     };
     let mut interrupted = watch(SignalKind::interrupt())?;
     let mut terminated = watch(SignalKind::terminate())?;
-    let mut hung_up = watch(SignalKind::hangup())?;
+    let mut hung_up = match wire::ignores_signal(Signal::HUP) {
+        Some(true) => None,
+        _ => Some(watch(SignalKind::hangup())?),
+    };
     Ok(async move {
         tokio::select! {
             _ = interrupted.recv() => {}
             _ = terminated.recv() => {}
-            _ = hung_up.recv() => {}
+            Some(()) = async { hung_up.as_mut()?.recv().await } => {}
         }
     })
 }

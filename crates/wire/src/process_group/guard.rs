@@ -174,7 +174,12 @@ async fn guard(report: &OsStr, group: i32, argv: &[OsString]) -> io::Result<Exit
     let child_ended = signal(SignalKind::child())?;
     // Install the handlers before the child starts, so that these signals cannot end the guard.
     let mut handlers = Vec::new();
-    for number in FORWARDED_SIGNALS {
+    // Under `nohup`, the program must inherit that SIGHUP is ignored.
+    let stays_ignored = |it| it == Signal::HUP && crate::ignores_signal(it) == Some(true);
+    for number in FORWARDED_SIGNALS
+        .into_iter()
+        .filter(|it| !stays_ignored(*it))
+    {
         handlers.push((number, signal(SignalKind::from_raw(number.as_raw()))?));
     }
     let own_pid = getpid().as_raw_nonzero().get();
