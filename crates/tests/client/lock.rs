@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::time::timeout;
-use wire::raft::ResultKind;
+use wire::raft::{ErrorKind, ResultKind};
 
 use crate::fake::{Fake, Ran, Step, raft_client, run};
 
@@ -142,4 +142,62 @@ async fn a_lost_lock_ends_also_what_has_left_the_group() {
         let ran = locked(&node, &way).await;
         assert_eq!((ran.code, &ran.stdout[..]), (27, said.as_bytes()), "{way}");
     }
+}
+
+/// The first answer is lost. The client's retry gets the token from the session, when the lock has ended long ago.
+#[tokio::test]
+async fn a_lock_that_is_granted_late_is_renewed_before_the_command_starts() {
+    let ended = [(ResultKind::Rejected, b"-"), (ResultKind::Ok, b"8")];
+    for (answers, token) in [(&[][..], b"7\n"), (&ended, b"8\n")] {
+        let node = store().await;
+        node.node.steps.lock().unwrap().push_front(Step::Hang);
+        for (kind, data) in answers {
+            node.will(Step::Say(*kind, *data));
+        }
+        let ran = locked(&node, "echo $RAFT_LOCK_TOKEN").await;
+        ran.assert_prints(0, token);
+        assert_eq!(node.entries()[2], b"RENEW job 7 2000ms");
+    }
+}
+
+/// Runs a command that succeeds, with these times.
+async fn once_in(node: &Fake, time: &str, ttl: &str) -> Ran {
+    let words = ["lock", "job", "--once-in", time, "--ttl", ttl, "--", "true"];
+    node.run(&words).await
+}
+
+#[tokio::test]
+async fn a_success_that_cannot_be_recorded_does_not_look_like_a_command_that_never_ran() {
+    let node = store().await;
+    // The client does not repeat this by itself, so the refusals last for the whole time of the lock.
+    for _ in 0..200 {
+        node.will_refuse(ErrorKind::LogFull, "the disk is full");
+    }
+    let ran = once_in(&node, "1h", "10s").await;
+    ran.assert_prints(27, b"");
+    ran.assert_says("it has succeeded");
+}
+
+#[tokio::test]
+async fn a_once_in_that_is_shorter_than_the_lock_gets_a_warning() {
+    for (time, warns) in [("50s", true), ("5m", false)] {
+        let ran = once_in(&store().await, time, "5m").await;
+        ran.assert_prints(0, b"");
+        assert_eq!(ran.stderr.contains("shorter --ttl"), warns, "{time}");
+    }
+}
+
+#[tokio::test]
+async fn under_nohup_the_command_and_all_processes_above_it_ignore_a_closed_terminal() {
+    let node = store().await;
+    // The command, the two guards, and the client.
+    let script = "pid=$$; for _ in 1 2 3 4; do grep SigIgn /proc/$pid/status; read -r _ _ _ pid _ </proc/$pid/stat; done";
+    let mut nohup = tokio::process::Command::new("nohup");
+    nohup.env("RAFT_ENDPOINTS", node.address.to_string());
+    nohup.arg(tests::program("raft-client"));
+    nohup.args(["lock", "job", "--", "sh", "-c", script]);
+    let printed = String::from_utf8(nohup.output().await.unwrap().stdout).unwrap();
+    // SIGHUP has the lowest bit.
+    let ignores = |line: &str| u64::from_str_radix(&line["SigIgn:\t".len()..], 16).unwrap() & 1;
+    assert_eq!(Vec::from_iter(printed.lines().map(ignores)), [1; 4]);
 }

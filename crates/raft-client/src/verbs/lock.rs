@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write as _};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -37,6 +37,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to check whether the last confirmed renewal is too old, and how soon to repeat one that failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often the cluster may confirm the lock too late to start the command, before this client gives up.
+const LATE_ANSWERS_MAX: u32 = 3;
 
 /// The shortest `--ttl`: a new leader is found, and the command has time to end.
 const TTL_MIN: Duration = Duration::from_secs(2);
@@ -110,10 +113,15 @@ impl Lock {
             let sentence = format!("--ttl is {:?}, and must be at least {TTL_MIN:?}", self.ttl);
             return Err(ClientError::Usage(sentence));
         }
+        // A renewal never shortens a lock.
+        if self.once_in.is_some_and(|time| time < self.ttl) {
+            let sentence = "--once-in is shorter than --ttl, so the next run may have to wait for --ttl: name a shorter --ttl";
+            let _ = writeln!(std::io::stderr(), "{sentence}");
+        }
         // A lock is a key with a time to live (`ttl`), so the cluster must run a key-value store that supports expiry.
         client.wait_for_expiry_support().await?;
         Self::check_store_has_locks(client).await?;
-        let held = match self.acquire(client).await {
+        let held = match self.acquire_with_time_left(client).await {
             // Another machine runs the command now, or has run it within the time.
             Err(ClientError::Locked(_)) if self.once_in.is_some() => return Ok(Output::default()),
             held => held?,
@@ -168,11 +176,33 @@ impl Lock {
         Ok((reply.kind(), reply.data))
     }
 
-    /// Acquires a lock in the key-value store: sends LOCK until it is granted. While somebody else holds the lock, retries until
-    /// `--wait` is over, and then fails with [`ClientError::Locked`]. If LOCK is refused although nobody holds the lock, retries
-    /// at once, and fails with [`ClientError::Rejected`] if the same refusal comes twice.
-    async fn acquire(&self, client: &mut Client) -> Result<HeldLock, ClientError> {
+    /// Acquires the lock, with at least half of its lifetime left. An answer may come late, as after an election. By then the lock may
+    /// have expired and have another holder, so it is renewed before the command starts.
+    async fn acquire_with_time_left(&self, client: &mut Client) -> Result<HeldLock, ClientError> {
         let deadline = Instant::now() + self.wait.unwrap_or_default();
+        let (mut held, mut late_answers) = (self.acquire(client, deadline).await?, 0);
+        while held.age() >= self.ttl / 2 {
+            late_answers += 1;
+            if late_answers == LATE_ANSWERS_MAX {
+                let sentence = "the command did not run, because each answer took more than half of --ttl. Name a longer one";
+                return Err(ClientError::TimedOut(sentence.to_owned()));
+            }
+            match self.renew(client, &held, self.ttl).await {
+                Err(ClientError::LockLost(_)) => held = self.acquire(client, deadline).await?,
+                renewed => renewed?,
+            }
+        }
+        Ok(held)
+    }
+
+    /// Acquires a lock in the key-value store: sends LOCK until it is granted. While somebody else holds the lock, retries until
+    /// `deadline`, and then fails with [`ClientError::Locked`]. If LOCK is refused although nobody holds the lock, retries
+    /// at once, and fails with [`ClientError::Rejected`] if the same refusal comes twice.
+    async fn acquire(
+        &self,
+        client: &mut Client,
+        deadline: Instant,
+    ) -> Result<HeldLock, ClientError> {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let holder = format!("{} process {}", host.trim(), std::process::id());
         let mut last_refusal = None;
@@ -218,10 +248,11 @@ impl Lock {
         time: Duration,
     ) -> Result<(), ClientError> {
         let words = [held.token.clone().into(), milliseconds(time)];
+        let sent_at = now();
         let (kind, data) = self.send(client, "RENEW", &words).await?;
         match token_in(kind, &data) {
             Err(ClientError::Rejected(sentence)) => Err(ClientError::LockLost(sentence)),
-            renewed => renewed.map(drop),
+            renewed => renewed.map(|_| held.renewed_at.set(sent_at)),
         }
     }
 
@@ -234,16 +265,18 @@ impl Lock {
         held: &HeldLock,
         time: Duration,
     ) -> Result<(), ClientError> {
-        loop {
+        let reason = loop {
             match self.renew(client, held, time).await {
-                Err(error)
-                    if held.age() < self.ttl && !matches!(error, ClientError::LockLost(_)) =>
-                {
-                    sleep(POLL_INTERVAL).await;
-                }
-                kept => return kept,
+                Ok(()) => return Ok(()),
+                Err(ClientError::LockLost(reason)) => break reason,
+                Err(error) if held.age() >= self.ttl => break error.to_string(),
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
-        }
+        };
+        // With any other exit code, the caller would think that the command has not run.
+        Err(ClientError::LockLost(format!(
+            "it has succeeded, but the cluster has not confirmed that, so it may run again within --once-in: {reason}"
+        )))
     }
 
     /// Waits until the user's command exits, and renews the distributed lock meanwhile. If this process gets a signal
@@ -294,18 +327,15 @@ impl Lock {
         let renewals = async {
             // One renewal that hangs must leave time for another attempt.
             client.options.timeout = client.options.timeout.min(self.ttl / 4);
-            let mut pause = self.ttl / 4;
             loop {
-                sleep(pause).await;
-                let sent_at = now();
-                pause = match self.renew(client, held, self.ttl).await {
-                    Ok(()) => {
-                        held.renewed_at.set(sent_at);
-                        self.ttl / 4
-                    }
-                    Err(lost @ ClientError::LockLost(_)) => return lost,
-                    Err(_) => POLL_INTERVAL, // Retries soon, until the watchdog gives up.
-                };
+                // After a failure the renewal is overdue. It is repeated soon, until the watchdog gives up.
+                let due_in = (self.ttl / 4).saturating_sub(held.age());
+                sleep(due_in.max(POLL_INTERVAL)).await;
+                if let Err(lost @ ClientError::LockLost(_)) =
+                    self.renew(client, held, self.ttl).await
+                {
+                    return lost;
+                }
             }
         };
         tokio::select! {
