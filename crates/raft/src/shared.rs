@@ -176,6 +176,8 @@ pub struct MachineView {
     pub poison: Index,
     /// Why it does not answer clients (rule: deviating state).
     pub quarantine: Option<String>,
+    /// The highest entry as of which its state was found to be wrong.
+    pub wrong_at: Index,
     /// How often its state was found to be wrong.
     pub deviations: u64,
     /// A node whose state was right when that was last found.

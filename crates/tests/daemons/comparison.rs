@@ -377,10 +377,9 @@ fn an_only_voter_remembers_that_its_state_went_astray() {
     three.alarm(astray, "it differs from a majority");
 }
 
-#[test]
-fn a_tie_with_the_only_learner_does_not_end_the_quarantine_of_the_only_voter() {
-    let mut three = Three::start();
-    let astray = leave_a_wrong_state_alone(&mut three);
+/// Leaves two nodes: the only voter, which goes astray a second time, and a learner with the right state. Returns them in this order.
+fn tie_with_the_only_learner(three: &mut Three) -> (usize, usize) {
+    let astray = leave_a_wrong_state_alone(three);
     let [gone, right] = three.others(astray)[..] else {
         panic!("three nodes")
     };
@@ -390,9 +389,29 @@ fn a_tie_with_the_only_learner_does_not_end_the_quarantine_of_the_only_voter() {
         .cluster
         .says(&["--endpoints", &endpoint, "leave", &format!("n{gone}")]);
     three.cluster.start_process(right, Process::Raft);
-    three.alarm(astray, "nobody can say which state is right");
+    three.alarm(astray, &format!("differs from n{right} "));
     three.cluster.query(astray, "total", false).unwrap_err();
+    (astray, right)
+}
 
+#[test]
+fn a_corrected_program_ends_the_tie_of_the_only_voter() {
+    let mut three = Three::start();
+    let (astray, _) = tie_with_the_only_learner(&mut three);
+    three.drift(astray, 0);
+    three.machines[astray - 1].end_life();
+    let read = three.cluster.eventually("it serves", COMPARED, |cluster| {
+        cluster.query(astray, "total", false).ok()
+    });
+    assert_eq!(read.data, "3");
+}
+
+#[test]
+fn a_tie_with_the_only_learner_does_not_end_the_quarantine_of_the_only_voter() {
+    let mut three = Three::start();
+    let (astray, right) = tie_with_the_only_learner(&mut three);
+    three.alarm(astray, "raft-client leave");
+    let endpoint = three.cluster.address(astray).to_string();
     three
         .cluster
         .says(&["--endpoints", &endpoint, "leave", &format!("n{astray}")]);

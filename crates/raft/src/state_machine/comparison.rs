@@ -216,9 +216,17 @@ impl Comparison {
             // This node has diverged. `other` belongs to the majority, and is asked where the difference begins.
             StateComparison::Astray(other) => {
                 self.found_wrong_in = Some(generation);
-                let history = locked(&self.shared.history).clone();
-                let difference = Box::pin(self.describe(&history, other, after, index));
-                quarantine::begin(&self.shared, other, difference).await;
+                self.quarantine("a majority", other, after, index).await;
+            }
+            // The only voter was wrong before, and differs again. It must not serve: a learner compares itself with the voters alone,
+            // and would take the wrong state for the right one.
+            StateComparison::Torn {
+                other,
+                is_final: true,
+            } if is_in_doubt && quarantine::is_only_voter(&self.shared) => {
+                self.found_wrong_in = Some(generation);
+                let name = self.shared.name_of(other);
+                self.quarantine(&name, other, after, index).await;
             }
             // A first tie that the missing answers could still decide (`!is_final`): give those voters one more round.
             StateComparison::Torn { is_final, .. } if !is_final && earlier_ties == 0 => {
@@ -229,9 +237,8 @@ impl Comparison {
                 self.ties_in_a_row = earlier_ties + 1;
                 // The next comparison covers only the entries after `index`.
                 self.compared_up_to = (generation, index);
-                // No majority can show that this state is wrong, so it may serve clients like the others. The only voter stays in
-                // quarantine: a learner compares itself with the voters alone, and would take the wrong state for the right one.
-                if is_final && self.shared.core().latest.all_voters() != [self.shared.id].into() {
+                // No majority can show that this state is wrong, so it may serve clients like the others.
+                if is_final {
                     quarantine::end(&self.shared, index);
                 }
                 let their_mark = marks.get(&other);
@@ -242,6 +249,14 @@ impl Comparison {
             // Too few have answered.
             StateComparison::Open => self.ties_in_a_row = earlier_ties,
         }
+    }
+
+    /// Begins a quarantine, because this node differs from `other` as of the entry at `index`. The alarm calls the other side `whom`.
+    async fn quarantine(&self, whom: &str, other: NodeId, after: Index, index: Index) {
+        let history = locked(&self.shared.history).clone();
+        let search = Box::pin(self.describe(&history, other, after, index));
+        let difference = async { format!("{whom} {}", search.await) };
+        quarantine::begin(&self.shared, other, index, difference).await;
     }
 
     /// Asks all other voters in parallel for the hashes (a `Mark`) that describe their state machines as of the entry `index`. The

@@ -21,14 +21,15 @@ const STATE_DIFFERS: &str = "the state machine beside this node does not go the 
 /// It names the cluster, and the last entry whose outcome may be wrong.
 const FILE: &str = "astray";
 
-/// Puts this node's state machine into quarantine, because its state differs from that of a majority. It answers no clients until its
-/// state is replaced. `correct_node` belongs to that majority, and is asked first for a snapshot.
+/// Puts this node's state machine into quarantine, because its state as of the entry at `index` differs from that of
+/// `correct_node`. It answers no clients until its state is replaced. That node is asked first for a snapshot.
 ///
 /// The quarantine begins at once. Only then does this await `difference`, the slow search for where the states diverged, and raise an
-/// alarm with its text.
+/// alarm with its text, which says from whom the state differs, and where.
 pub async fn begin(
     shared: &DaemonState,
     correct_node: NodeId,
+    index: Index,
     difference: impl Future<Output = String>,
 ) {
     let mut remedy = "";
@@ -36,6 +37,7 @@ pub async fn begin(
         // This stops the queries of clients.
         machine.queries = None;
         machine.quarantine = Some(STATE_DIFFERS.to_owned());
+        machine.wrong_at = machine.wrong_at.max(index);
         // The task that applies entries watches this counter, and then arranges for another state.
         machine.deviations += 1;
         machine.correct_node = Some(correct_node);
@@ -45,9 +47,13 @@ pub async fn begin(
         };
     });
     let difference = difference.await;
-    let sentence = format!(
-        "{STATE_DIFFERS}: it differs from a majority {difference}. It answers no clients until {remedy}"
+    let mut sentence = format!(
+        "{STATE_DIFFERS}: it differs from {difference}. It answers no clients until {remedy}"
     );
+    if is_only_voter(shared) {
+        sentence += ". It is the only voter. If the difference stays, find out which state is right, and take the other node out \
+                     with `raft-client leave`. If this node is then alone, restart it";
+    }
     show(shared, sentence);
 }
 
@@ -58,10 +64,11 @@ fn show(shared: &DaemonState, sentence: String) {
     machine.send_modify(|machine| machine.quarantine = Some(sentence));
 }
 
-/// No majority differs from the state of this node, as of the entry at `index`.
+/// No majority differs from the state of this node, as of the entry at `index`. That ends the quarantine, unless the program is running the
+/// log again, and has not yet reached the entry at which it went wrong.
 pub fn end(shared: &DaemonState, index: Index) {
     let machine = &shared.machine;
-    if machine.send_if_modified(|machine| machine.quarantine.take().is_some()) {
+    if machine.send_if_modified(|it| index >= it.wrong_at && it.quarantine.take().is_some()) {
         say!(
             info,
             "COMPARE",
@@ -75,11 +82,15 @@ pub fn end(shared: &DaemonState, index: Index) {
 /// learners count, too. They are probably the voters that have found its state wrong, and have stopped since.
 pub fn judges(shared: &DaemonState) -> Arc<Configuration> {
     let mut latest = shared.core().latest;
-    if latest.all_voters() == [shared.id].into() {
+    if is_only_voter(shared) {
         let all = Arc::make_mut(&mut latest);
         all.voters.append(&mut all.learners);
     }
     latest
+}
+
+pub fn is_only_voter(shared: &DaemonState) -> bool {
+    shared.core().latest.all_voters() == [shared.id].into()
 }
 
 fn path(shared: &DaemonState) -> PathBuf {
@@ -129,6 +140,7 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
          other nodes are lost, remove {} and restart this node: it then serves its own state",
         path(shared).display()
     );
+    shared.machine.send_modify(|it| it.wrong_at = index);
     // Sets the quarantine, and raises its alarm.
     show(shared, sentence);
     Some(index)
@@ -147,9 +159,20 @@ mod tests {
         let search = std::future::pending();
         tokio::select! {
             biased;
-            () = begin(&shared, NodeId(2), search) => panic!("the search has no end"),
+            () = begin(&shared, NodeId(2), 7, search) => panic!("the search has no end"),
             () = std::future::ready(()) => {}
         }
         assert!(shared.machine.borrow().quarantine.is_some());
+    }
+
+    /// Rule: deviating state.
+    #[tokio::test]
+    async fn agreement_about_earlier_entries_does_not_end_a_quarantine() {
+        let shared = new_node();
+        begin(&shared, NodeId(2), 7, async { String::new() }).await;
+        for (index, goes_on) in [(0, true), (6, true), (7, false)] {
+            end(&shared, index);
+            assert_eq!(shared.machine.borrow().quarantine.is_some(), goes_on);
+        }
     }
 }
