@@ -110,6 +110,9 @@ pub const CERTIFY_PAUSE: Duration = Duration::from_secs(1);
 /// After so many such rounds there is an alarm.
 pub const CERTIFY_PATIENCE: u32 = 10;
 
+/// Nodes that start together, or become secure together, wait for each other. For so long, a missing first certificate raises no alarm.
+pub const CERTIFY_GRACE: Duration = Duration::from_secs(8);
+
 /// The leader waits for so long before each step to another key of gossip. All nodes that know of the last step have taken it by then.
 pub const GOSSIP_KEY_PAUSE: Duration = Duration::from_secs(10);
 

@@ -66,6 +66,15 @@ impl OutOfService {
         self.shared.alarm(self.role, Some(sentence));
     }
 
+    /// As [`OutOfService::say`], for a reason that usually passes by itself.
+    fn say_without_alarm(&self, sentence: String) {
+        let mut why = locked(&self.why);
+        if *why != sentence {
+            tracing::info!("{sentence}");
+            *why = sentence;
+        }
+    }
+
     /// Runs `work` while this node is out of service (its Raft core cannot run, for example because its log is damaged), and returns
     /// the result. Meanwhile the RPC port and the web port are served, so that operators can see why. Fails early if the daemon must
     /// end.

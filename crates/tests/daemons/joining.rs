@@ -195,6 +195,8 @@ fn a_new_node_names_the_node_that_it_misses_and_not_only_another_new_one() {
     let log = cluster.log(2, Process::Raft);
     let first = log.lines().find(|it| it.contains("this node is new"));
     assert!(!first.unwrap().contains("begin a new one"), "{log}");
+    // Nodes that start together wait for each other, so that is no warning.
+    assert!(first.unwrap().contains("INFO"), "{log}");
 }
 
 /// How long the certificate is still good that others have signed for this node.
@@ -246,6 +248,12 @@ fn certificates_end_all_the_time_and_no_call_fails() {
     cluster.eventually("it has ended", SOON, |_| {
         left(&data).is_zero().then_some(())
     });
+    cluster.start(learner);
+    cluster.eventually("alone, it says so", 2 * SOON, |cluster| {
+        let mut alarms = cluster.status(learner)?.alarms.into_iter();
+        alarms.find(|it| it.contains("a certificate that has ended"))
+    });
+    cluster.kill(learner);
     let newcomer = cluster.add();
     cluster.set_for(newcomer, TOKEN, &token(&said));
     let voter = (2..newcomer).find(|number| *number != learner).unwrap();

@@ -15,7 +15,7 @@ use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, Speaker};
 use crate::clients::securing::{holder_proof, is_closed};
 use crate::clients::service::ClientService;
 use crate::cluster::certificates;
-use crate::limits::{CERTIFY_DEADLINE, CERTIFY_PAUSE, CONNECT_DEADLINE};
+use crate::limits::{CERTIFY_DEADLINE, CERTIFY_GRACE, CERTIFY_PAUSE, CONNECT_DEADLINE};
 use crate::locked;
 use crate::net::status_line;
 use crate::node::agreement;
@@ -27,10 +27,17 @@ use crate::shared::{DaemonState, Ending};
 pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let began = Instant::now();
     let mut changes = shared.agreement.subscribe();
+    let mut last_success = began;
     loop {
         changes.mark_unchanged();
         let taken = step(&shared, &clients, began).await;
-        let sentence = taken.err().map(|reason| {
+        if taken.is_ok() {
+            last_success = Instant::now();
+        }
+        let lasting = taken
+            .err()
+            .filter(|_| last_success.elapsed() >= CERTIFY_GRACE);
+        let sentence = lasting.map(|reason| {
             format!("the cluster is to become secure, and this node has to wait: {reason:#}")
         });
         shared.alarm("securing", sentence);

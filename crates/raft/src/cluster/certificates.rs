@@ -82,11 +82,15 @@ async fn ask<T>(
                 answers.push(failure);
                 // Only the leader can let a new node in, and the error may say where it is.
                 let leader = detail.leader.map(|it| it.address.parse::<SocketAddr>());
-                addresses.extend(leader.and_then(Result::ok));
+                if let Some(Ok(leader)) = leader {
+                    addresses.push_front(leader);
+                }
             }
             Err(_) => failures.push(format!("{address} does not answer in time")),
         }
     }
+    // The nodes are asked in a random order, and an alarm is logged again whenever its text changes.
+    failures.sort();
     answers.append(&mut failures);
     anyhow::ensure!(
         !answers.is_empty(),
@@ -205,8 +209,12 @@ pub async fn keep(shared: Arc<DaemonState>) {
 /// The alarm of a node that gets no new certificate, or no keys.
 fn not_renewed(identity: &Identity, reason: &anyhow::Error) -> String {
     let ends = wire::date(wire::unix_ms().saturating_add(convert::millis(identity.left())));
+    let ends = match identity.left().is_zero() {
+        true => "has ended".to_owned(),
+        false => format!("ends on {ends}"),
+    };
     format!(
-        "this node has a certificate that ends on {ends}, and gets no other one, or not the key of the \
+        "this node has a certificate that {ends}, and gets no other one, or not the key of the \
          authority, which it needs to vote, or not the key of gossip: {reason:#}. If no node has the key of the \
          authority any more, stop all nodes, and make a new one: raft-client secure init"
     )

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use config::Config;
 use raft_core::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets};
 
 use crate::clients::listeners::Listeners;
 use crate::cluster::certificates;
-use crate::limits::{CERTIFY_PATIENCE, CERTIFY_PAUSE};
+use crate::limits::{CERTIFY_GRACE, CERTIFY_PATIENCE, CERTIFY_PAUSE};
 use crate::logging;
 use crate::node::directory;
 use crate::out_of_service::OutOfService;
@@ -38,7 +38,7 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
     // `status` shows "no-certificate" as the role.
     let service = OutOfService::new(shared, "no-certificate", refusal);
     let asks = async {
-        let (mut failures, mut advice) = (0, String::new());
+        let (mut failures, mut advice, began) = (0, String::new(), Instant::now());
         loop {
             let reason = match certificates::apply_for(&service.shared, &applicant).await {
                 Ok(file) => {
@@ -56,10 +56,13 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
                     config.data_dir.display()
                 );
             }
-            // `say` shows the text in the log and in `status`.
-            service.say(format!(
+            let sentence = format!(
                 "this node is new, and asks for the certificate that it needs to join: {reason:#}{advice}"
-            ));
+            );
+            match began.elapsed() < CERTIFY_GRACE {
+                true => service.say_without_alarm(sentence),
+                false => service.say(sentence),
+            }
             sleep(CERTIFY_PAUSE).await;
         }
     };
