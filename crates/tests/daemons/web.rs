@@ -139,6 +139,24 @@ fn alone() -> Cluster {
     cluster
 }
 
+#[test]
+fn the_demanded_cluster_counts_also_with_a_session_or_an_event() {
+    let mut cluster = alone();
+    cluster.start_all();
+    cluster.eventually("it serves", SOON, |it| it.put(1, "PUT a 0").ok());
+    let http = || Http::connect(cluster.address(1));
+    let session = http().open_session();
+    let entry = format!("/v1/sessions/{session}/entries/1");
+    let other = format!("Leeky-Cluster: {:032}\r\nLast-Event-ID: {session}\r\n", 1);
+    for (method, path) in [("PUT", &*entry), ("GET", "/v1/watch?query=WATCH")] {
+        let answer = http().ask(method, path, &other, "PUT a 1");
+        assert_eq!(answer.code, 409, "{answer:?}");
+        assert_eq!(answer.refusal(), refusal(409, "OTHER_CLUSTER", "no"));
+    }
+    let own = format!("Leeky-Cluster: {}\r\n", session.split_once('-').unwrap().1);
+    assert_eq!(http().ask("PUT", &entry, &own, "PUT a 1").code, 200);
+}
+
 /// On the leader and on a follower, which forwards.
 #[test]
 fn any_node_answers_what_ordinary_clients_send() {

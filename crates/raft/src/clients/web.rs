@@ -180,6 +180,7 @@ async fn put_in_session(
              number from 1 on",
         ));
     };
+    check_pinned_cluster(request.headers(), &cluster_id)?;
     let request = pb::PutEntryRequest {
         entry: web.body(request).await?,
         session,
@@ -232,6 +233,7 @@ async fn watch(State(web): WebState, caller: Caller, request: Request) -> Answer
                     "Last-Event-ID must be the id of an event: its index, \"-\" and its cluster",
                 )
             })?;
+            check_pinned_cluster(request.headers(), &cluster_id)?;
             (last.saturating_add(1), cluster_id)
         }
     };
@@ -405,6 +407,20 @@ fn pinned_cluster(headers: &HeaderMap) -> Result<Bytes, Refusal> {
     let cluster = cluster.to_str().ok().and_then(cluster_from);
     cluster
         .ok_or_else(|| invalid("Leeky-Cluster must be the id of a cluster: 32 hexadecimal digits"))
+}
+
+/// Refuses a session or an event of `cluster_id` if the client demands another cluster.
+fn check_pinned_cluster(headers: &HeaderMap, cluster_id: &Bytes) -> Result<(), Refusal> {
+    let pinned = pinned_cluster(headers)?;
+    if pinned.is_empty() || pinned == cluster_id {
+        return Ok(());
+    }
+    let sentence = "the session or event belongs to another cluster than Leeky-Cluster names";
+    Err(refusal_of(
+        ErrorKind::OtherCluster,
+        sentence.to_owned(),
+        Effect::Reads,
+    ))
 }
 
 // ---- answers ----
