@@ -144,9 +144,8 @@ impl Home {
         };
         parse().map(Some).with_context(|| {
             format!(
-                "{} is damaged; restore it, or move {} aside to start as a new node",
+                "{} is damaged; restore it, or remove it: then the node takes the id that raft has stored",
                 self.folder().join(IDENTITY).display(),
-                self.folder().display()
             )
         })
     }

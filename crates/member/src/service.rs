@@ -144,9 +144,17 @@ impl Membership for MembershipService {
             ));
         }
         tracing::info!("[MEMBER] [RPC] Leave");
-        let acknowledged = self.ask(Request::Leave).await? as u32;
-        // The server ends gracefully, so this answer is still sent.
-        self.driver.shutdown.cancel();
+        // A member that has left never gossips again. So a task ends the daemon, even if the caller goes away.
+        let service = self.clone();
+        let leaving = wire::task::spawn(async move {
+            let acknowledged = service.ask(Request::Leave).await;
+            // The server ends gracefully, so the answer is still sent.
+            service.driver.shutdown.cancel();
+            acknowledged
+        });
+        let acknowledged = leaving
+            .await
+            .map_err(|it| Status::internal(it.to_string()))?? as u32;
         Ok(Response::new(LeaveReply { acknowledged }))
     }
 }

@@ -532,6 +532,22 @@ async fn a_leave_by_rpc_is_heard_and_ends_the_daemon() {
 }
 
 #[tokio::test]
+async fn a_leave_ends_the_daemon_also_if_its_caller_goes_away() {
+    let nodes = Nodes::new(30);
+    let (mut first, mut second) = (nodes.start(1, &[]), nodes.start(2, &[]));
+    second.until_alive(2).await;
+    let mut client = second.client().await;
+    // Nobody acknowledges, so the leave takes a while.
+    first.kill();
+    tokio::select! {
+        _ = client.leave(LeaveRequest {}) => {}
+        () = second.until_logged("[RPC] Leave") => {}
+    }
+    assert_eq!(second.exit_code().await, Some(0));
+    assert!(second.log().contains("this node left"));
+}
+
+#[tokio::test]
 async fn sigterm_is_quick_and_silent_unless_leaving_is_configured() {
     let nodes = Nodes::new(7);
     let first = nodes.start(1, &[]);
