@@ -473,7 +473,14 @@ impl StateMachine for Program {
 
     fn execute(&mut self, entry: &Entry, command: &[u8]) -> Outcome {
         if self.version != entry.version {
-            self.ask(Request::Version(&entry.version.to_string()));
+            let version = entry.version.to_string();
+            if !matches!(self.ask(Request::Version(&version)), Outcome::Ok(_)) {
+                warn!(
+                    "[STATEMACHINE] {} has refused `version {version}`, and still gets the commands of that version. Is it an \
+                     older program than --versions says?",
+                    self.name()
+                );
+            }
             self.version = entry.version;
         }
         self.ask(Request::Execute(entry, command))

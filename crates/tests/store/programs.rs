@@ -315,7 +315,7 @@ async fn a_program_is_told_which_version_is_in_force() {
         version=1
         while read -r kind text; do
             case $kind in version) version=$text ;; esac
-            echo "ok $text under $version"
+            case $text in 3) echo rejected ;; *) echo "ok $text under $version" ;; esac
         done"#;
     let mut running = Running::start("--versions 3", script).await;
     assert_eq!(handshake(&mut running.client, 2).await.version_max, 3);
@@ -327,6 +327,10 @@ async fn a_program_is_told_which_version_is_in_force() {
     let found = outcomes(&reply).into_iter().map(|(_, text)| text);
     let expected = ["a under 1", "b under 2", "c under 2", "d under 3"];
     assert!(found.eq(expected));
+    assert_eq!(running.process.terminate().code(), Some(0));
+    let log = fs::read_to_string(running.folder.path().join("log")).unwrap();
+    let refusals = [2, 3].map(|it| log.contains(&format!("refused `version {it}`")));
+    assert_eq!(refusals, [false, true], "{log}");
 }
 
 #[tokio::test]
