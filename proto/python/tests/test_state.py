@@ -274,6 +274,36 @@ def test_what_is_no_number_is_found_before_and_after_a_snapshot():
     assert found == [b"[true,true]"] * 2
 
 
+@pytest.mark.parametrize("kind", ["list", "dict", "set"])
+def test_a_change_with_wrong_arguments_is_taken_back(kind):
+    runner = Runner()
+    before = runner.state()
+    for name in CALLS[{"list": list, "dict": dict, "set": set}[kind]]:
+        for wrong in (1.0, float("nan"), None, "a", [[]], 1 << 70):
+            for arguments in ((wrong,), (wrong, wrong)):
+
+                def change(program, name=name, arguments=arguments):
+                    getattr(getattr(program, kind), name)(*arguments)
+                    raise Refused("no")
+
+                assert runner.run(change)[0] == REJECTED
+                assert runner.state() == before, (name, arguments)
+
+
+def test_a_copy_by_asdict_becomes_a_part_of_the_state_like_any_other_value():
+    runner = Runner()
+    runner.run(lambda program: setattr(program, "job", Job("a", [Job("b")], {"c": Job("d")})))
+    assert runner.run(lambda program: program.list.append(dataclasses.asdict(program.job)))[0] == OK
+    before = runner.snapshot()
+
+    def change(program):
+        program.list[-1]["tags"][0]["text"] = program.list[-1]["owner"]["c"]["text"] = "changed"
+        raise Refused("no")
+
+    assert runner.run(change) == (REJECTED, b"no")
+    assert b'"d"' in before and b"changed" not in runner.snapshot()
+
+
 def test_heaps_are_taken_back_too():
     def heap(program):
         heapq.heapify(program.list)

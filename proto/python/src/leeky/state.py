@@ -164,6 +164,16 @@ class StateList(list[Any]):
 
     __slots__ = ()
 
+    def __new__(cls, content: Any = ()) -> Any:
+        # `dataclasses.asdict` copies a list by calling its type. A copy is not in the state.
+        return list(content)
+
+    @classmethod
+    def of(cls, content: Any = ()) -> StateList:
+        new = list.__new__(cls)
+        list.extend(new, content)
+        return new
+
     def _place(self, first: int) -> None:
         placed = _changes().placed
         placed.extend((self, place, self[place]) for place in range(first, len(self)) if _is_new(self[place]))
@@ -201,9 +211,9 @@ class StateList(list[Any]):
         length = len(self)
         place = max(place + length, 0) if place < 0 else min(place, length)
         journal = _changes()
+        list.insert(self, place, value)  # First, because it fails if the place is no integer.
         journal.undo.append((list.pop, self, place))
         journal.placed.append((self, place, value))
-        list.insert(self, place, value)
 
     def pop(self, place: Any = -1) -> Any:
         journal = _changes()
@@ -265,10 +275,18 @@ class StateDict(dict[Any, Any]):
     #: For each key a number that grows with its place: so a key that comes back finds its place again. ``None`` until
     #: the first key is removed.
     __slots__ = ("_places",)
+    _places: dict[Any, int] | None
 
-    def __init__(self, content: Any = ()) -> None:
-        dict.__init__(self, content)
-        self._places: dict[Any, int] | None = None
+    def __new__(cls, content: Any = ()) -> Any:
+        # See `StateList`.
+        return dict(content)
+
+    @classmethod
+    def of(cls, content: Any = ()) -> StateDict:
+        new = dict.__new__(cls)
+        dict.update(new, content)
+        new._places = None
+        return new
 
     def __setitem__(self, key: Any, value: Any) -> None:
         journal = _changes()
@@ -458,7 +476,7 @@ class StateSet(OrderedSet):
     __slots__ = ()
 
     def __init__(self, members: Iterable[Any] = ()) -> None:
-        self._members = StateDict(dict.fromkeys(_ordered(members)))
+        self._members = StateDict.of(dict.fromkeys(_ordered(members)))
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
         return OrderedSet, (list(self),)
@@ -504,10 +522,10 @@ def _settled(
         if any(part is not old for part, old in zip(parts, value)):
             new = tuple(parts)
     elif kind is list:
-        new = StateList(value)
+        new = StateList.of(value)
         placed.extend((new, place, part) for place, part in enumerate(value) if _is_new(part))
     elif kind is dict:
-        new = StateDict(value)
+        new = StateDict.of(value)
         placed.extend((new, key, part) for key, part in value.items() if _is_new(part))
         placed.extend((None, None, key) for key in value if _is_new(key))
     elif kind is set or kind is OrderedSet:
@@ -706,7 +724,7 @@ def write(state: dict[str, Any]) -> Iterator[bytes]:
     The text is a JSON array with one array for each container. Within them ``[7]`` means the container of that number:
     so what two places share is shared after reading, too, and the depth of the state has no limit.
     """
-    containers: list[Any] = [StateDict(state)]
+    containers: list[Any] = [StateDict.of(state)]
     numbers: dict[int, int] = {}
 
     def written(value: Any) -> Any:
@@ -785,7 +803,8 @@ def read(text: bytes, resolve: Resolve) -> dict[str, Any]:
 
 def _empty(line: list[Any], resolve: Resolve, journal: Journal) -> Any:
     if line[0] != "object":
-        return {"list": StateList, "set": StateSet, "dict": StateDict}[line[0]]()
+        makers: dict[str, Callable[[], Any]] = {"list": StateList.of, "set": StateSet, "dict": StateDict.of}
+        return makers[line[0]]()
     kind = resolve(line[1])
     note_attributes(kind)
     new: Any = object.__new__(kind)
