@@ -14,7 +14,7 @@ import google_crc32c
 import grpc
 import pytest
 
-from leeky import Refused, Replicated, ReplicatedSQLite, command, query, service, sqlite, state, wire
+from leeky import Refused, Replicated, ReplicatedSQLite, command, query, service, sqlite, state, timer, wire
 from leeky.machine import ALREADY_APPLIED, OK, REJECTED, Committed, Memory
 from leeky.sqlite import OnDisk
 
@@ -430,6 +430,96 @@ def test_sqlite_commits_and_rolls_back_by_itself(tmp_path, capfd):
         assert time.monotonic() < deadline
         time.sleep(0.05)
     daemon.stop()
+
+
+class Scripts(ReplicatedSQLite):
+    schema = "CREATE TABLE parents (id INTEGER PRIMARY KEY)"
+
+    @command
+    def run(self, script):
+        self.db.executescript(script)
+
+    @command
+    def attempt(self, script):
+        try:
+            with self.db:
+                self.db.executescript(script)
+        except sqlite3.IntegrityError:
+            pass
+
+    @command
+    def refuse_at_first_row(self, statement):
+        rows = self.db.execute(statement)
+        raise Refused(str(next(rows)[0]))
+
+    @query
+    def ids(self, table):
+        return [id for (id,) in self.db.execute(f"SELECT id FROM {table} ORDER BY id")]
+
+
+@pytest.mark.parametrize("batch", [1, 2, 3, 8])
+def test_a_deferred_foreign_key_is_checked_after_each_command_in_batches_of_any_size(tmp_path, batch):
+    scripts = [
+        (b"CREATE TABLE children (id REFERENCES parents deferrable initially deferred)", OK),
+        (b"INSERT INTO children VALUES (1)", REJECTED),
+        (b"INSERT INTO parents VALUES (1)", OK),
+        (b"INSERT INTO children VALUES (2); INSERT INTO parents VALUES (2)", OK),
+        (b"DELETE FROM parents", REJECTED),
+        # SQLite remembers the violation, although all keys are right in the end.
+        (b"DROP TABLE parents; CREATE TABLE parents AS SELECT 2 AS id", REJECTED),
+        (b"DROP TABLE parents", REJECTED),
+        (b"SELECT 1", OK),
+    ]
+    daemon = Daemon(OnDisk(Scripts, tmp_path))
+    daemon.shake_hands()
+    for first in range(0, len(scripts), batch):
+        some = scripts[first : first + batch]
+        outcomes = daemon.execute(*(b'["run","%s"]' % script for script, _ in some))
+        assert [kind for kind, _ in outcomes] == [kind for _, kind in some]
+    for table, ids in ((b"parents", b"[1,2]"), (b"children", b"[2]")):
+        assert daemon.call("Query", epoch=1, query=b'["ids","%s"]' % table).data == ids
+    daemon.stop()
+
+
+def kinds_of(machine, *commands):
+    entries = [Committed(machine.applied + 1 + n, 1, 1000, text) for n, text in enumerate(commands)]
+    return [outcome.kind for outcome in machine.execute(entries, 0)]
+
+
+def test_a_timer_that_violates_a_deferred_key_does_not_hinder_commands_also_after_a_restart(tmp_path):
+    class Orphans(Scripts):
+        schema = Scripts.schema + "; CREATE TABLE children (id REFERENCES parents DEFERRABLE INITIALLY DEFERRED)"
+
+        @timer(at=lambda self: 0)
+        def orphan(self):
+            self.db.execute("INSERT INTO children VALUES (9)")
+
+    for parents in (b"[1]", b"[1,2]"):
+        machine = OnDisk(Orphans, tmp_path)
+        commands = b'["run","INSERT INTO children VALUES (8)"]', b'["run","INSERT INTO parents VALUES (NULL)"]'
+        assert kinds_of(machine, *commands) == [REJECTED, OK]
+        assert machine.query(b'["ids","parents"]') == (OK, parents)
+        assert machine.query(b'["ids","children"]') == (OK, b"[]")
+        machine._lock.close()
+
+
+def test_a_command_is_taken_back_while_it_reads_the_rows_that_it_has_changed(tmp_path):
+    machine = OnDisk(Scripts, tmp_path)
+    refusing = b'["refuse_at_first_row","INSERT INTO parents VALUES (1), (2), (3) RETURNING id"]'
+    assert kinds_of(machine, refusing) == [REJECTED]
+    assert machine.query(b'["ids","parents"]') == (OK, b"[]")
+
+
+def test_sqlite_warns_where_it_differs_from_plain_sqlite3(capfd):
+    program = Scripts()
+    program.attempt("INSERT INTO parents VALUES (1); /* a; */ -- only comments; are left")
+    assert capfd.readouterr().err == ""
+    program.run("INSERT INTO parents VALUES (2) -- no semicolon")
+    assert "last statement of a script was not run" in capfd.readouterr().err
+    for warnings in (1, 0):
+        program.attempt("INSERT INTO parents VALUES (NULL); INSERT INTO parents VALUES (1)")
+        assert capfd.readouterr().err.count("takes nothing back") == warnings
+    assert program.ids("parents") == [1, 2, 3]
 
 
 def run_python(program, *options, **environment):

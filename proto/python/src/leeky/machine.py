@@ -100,7 +100,7 @@ class Machine(ABC):
 
     @abstractmethod
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
-        """Apply entries, all or none, and forget outcomes up to ``floor``. After an exception the process must end."""
+        """Apply entries in order, and forget outcomes up to ``floor``. After an exception the process must end."""
 
     @abstractmethod
     def outcome(self, index: int) -> Outcome | None:

@@ -10,9 +10,10 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Any, Callable
+from weakref import WeakSet
 
 from . import state
 from .errors import Refused
@@ -39,6 +40,9 @@ class ReplicatedSQLite(Replicated):
     is a transaction, and an exception takes it back, so there is no ``BEGIN`` and no ``COMMIT`` in it. Foreign keys are
     enforced, and rows are of :class:`sqlite3.Row`. ``random()``, ``datetime('now')``, ``CURRENT_TIMESTAMP`` and their
     like answer from :attr:`~Replicated.random` and :attr:`~Replicated.now`, in defaults and triggers as well.
+
+    Unlike in plain ``sqlite3``, ``with self.db`` takes nothing back, and the last statement of a script needs its
+    semicolon if a ``--`` comment follows.
     """
 
     #: The statements that make the tables.
@@ -76,6 +80,10 @@ class Database(sqlite3.Connection):
         super().__init__(path, isolation_level=None, check_same_thread=False)
         self.row_factory = sqlite3.Row
         self._is_own = False
+        self._warnings: set[str] = set()
+        self._cursors: WeakSet[Cursor] = WeakSet()
+        #: There may be a foreign key that SQLite checks only at a commit.
+        self._may_defer = False
         #: The last trouble of this node that a statement of the running command has met.
         self.trouble: BaseException | None = None
         self._dates = sqlite3.connect(":memory:", check_same_thread=False)
@@ -120,7 +128,15 @@ class Database(sqlite3.Connection):
     def cursor(self, *_factory: Any) -> Cursor:  # type: ignore[override]
         cursor = Cursor(self)
         cursor.row_factory = self.row_factory
+        self._cursors.add(cursor)
         return cursor
+
+    def _close_cursors(self) -> None:
+        """End the statements whose rows the author has not all read. No savepoint can end before them."""
+        if self._cursors:
+            for cursor in list(self._cursors):
+                cursor.close()
+            self._cursors.clear()
 
     def execute(self, sql: str, *parameters: Any) -> Cursor:
         return self.cursor().execute(sql, *parameters)
@@ -141,8 +157,20 @@ class Database(sqlite3.Connection):
     def __enter__(self) -> Database:
         return self
 
-    def __exit__(self, *_error: Any) -> Any:
+    def __exit__(self, kind: Any, *_error: Any) -> Any:
+        if kind:
+            self._warn("`with self.db` takes nothing back: the changes stay if the command catches the exception")
         return False
+
+    def _warn(self, text: str) -> None:
+        """Tell the author once that this connection differs from a plain one.
+
+        The difference must stay: all versions of this package must make the same state from the same log.
+        """
+        if text not in self._warnings:
+            self._warnings.add(text)
+            with suppress(Exception):  # A full or closed log must not change what the command does.
+                print(f"leeky: {text}", file=sys.stderr)
 
 
 class Cursor(sqlite3.Cursor):
@@ -170,18 +198,19 @@ class Cursor(sqlite3.Cursor):
     def __next__(self) -> Any:
         return self._noting(sqlite3.Cursor.__next__)
 
-    def _check(self) -> None:
+    def _check(self, sql: str) -> None:
+        self.connection._may_defer |= "deferrable" in str(sql).lower()
         if not self.connection.in_transaction:
             raise sqlite3.ProgrammingError(
                 "a ROLLBACK within a statement or trigger has ended the transaction: use ABORT there"
             )
 
     def execute(self, sql: str, *parameters: Any) -> Cursor:
-        self._check()
+        self._check(sql)
         return self._noting(sqlite3.Cursor.execute, sql, *parameters)  # type: ignore[no-any-return]
 
     def executemany(self, sql: str, parameters: Any) -> Cursor:
-        self._check()
+        self._check(sql)
         return self._noting(sqlite3.Cursor.executemany, sql, parameters)  # type: ignore[no-any-return]
 
     def executescript(self, script: str) -> Cursor:
@@ -194,6 +223,9 @@ class Cursor(sqlite3.Cursor):
                 statement = ""
             else:
                 statement += ";"
+        # Warn unless the rest is only comments.
+        if not sqlite3.complete_statement(";" + statement):
+            self.connection._warn("the last statement of a script was not run: end it with ; before any comment")
         return self
 
 
@@ -219,6 +251,10 @@ class OnDisk(Machine):
         self._outcomes_bytes = OUTCOMES_BYTES_MAX
         #: What has ended the transaction of the batch that is run.
         self._enders: set[str] = set()
+        #: The timers and the command of the latest entry, if they have succeeded.
+        self._kept: list[str] = []
+        #: Those that are refused, because they seem to violate a deferred foreign key.
+        self._suspects: set[str] = set()
         self.folder = data / "state-machine"
         self._open()
         if self.node and self.node == _retired(data):
@@ -267,6 +303,7 @@ class OnDisk(Machine):
         place = self.db.own(f"SELECT {', '.join(_PLACE)} FROM leeky_place").fetchone()
         for name, value in zip(_PLACE, place):
             setattr(self, name, value)
+        self.db._may_defer = bool(self.db.own("SELECT 1 FROM sqlite_master WHERE sql LIKE '%deferrable%'").fetchall())
 
     def _store(self, **place: Any) -> None:
         names = ", ".join(f"{name} = ?" for name in place)
@@ -313,30 +350,49 @@ class OnDisk(Machine):
 
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
         self._enders.clear()
-        times = self.log_time_ms, self.unix_time_ms
+        outcomes: list[Outcome] = []
+        tried: set[str] = set()
         while True:
+            times = self.log_time_ms, self.unix_time_ms
             try:
-                return self._execute(entries, floor)
+                outcomes += self._execute(entries[len(outcomes) :], floor)
+                if len(outcomes) == len(entries):
+                    return outcomes
+                continue
             except LostBatch:
-                # All entries of the batch are taken back. They run again, without what has ended the transaction.
+                # All entries of the transaction are taken back. They run again, without what has ended it.
                 self._enders.add(self.doing)
-                self.log_time_ms, self.unix_time_ms = times
+            except sqlite3.IntegrityError:
+                # The commit has failed, because the last entry violates a deferred foreign key. SQLite does not say
+                # whether its command or a timer did that. So the entry runs again without each, and then without all.
+                if not self._kept:
+                    raise
+                self.db.own("ROLLBACK")
+                untried = [part for part in self._kept if part not in tried]
+                self._suspects = set(untried[-1:] or tried)
+                tried |= self._suspects
+            self.log_time_ms, self.unix_time_ms = times
 
     def _execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
+        """Run the entries in one transaction, or only the first ones. Returns the outcomes of those that have run."""
         outcomes = []
         self.db.own("BEGIN IMMEDIATE")
         for entry in entries:
+            self._kept.clear()
             # Before the command, so that last_insert_rowid() begins with the same value on all nodes.
             self.db.own("INSERT INTO leeky_outcomes VALUES (?, ?, 0, x'')", (entry.index, entry.term))
             outcome = Outcome(entry.term, *self.run(entry))
             self.db.own('UPDATE leeky_outcomes SET kind = ?, data = ? WHERE "index" = ?', (*outcome[1:], entry.index))
             outcomes.append(outcome)
+            # Nodes have different batches. So a later entry must not make up for a key that this one has violated.
+            if self.db._may_defer:
+                break
         self._outcomes_bytes += sum(len(outcome.data) + OUTCOME_BYTES for outcome in outcomes)
         floor = max(self.floor, floor)
         if self._outcomes_bytes > OUTCOMES_BYTES_MAX:
             floor = self._crowded(floor)
         self.db.own('DELETE FROM leeky_outcomes WHERE "index" <= ?', (floor,))
-        applied, term = entries[-1][:2] if entries else (self.applied, self.term)
+        applied, term = entries[len(outcomes) - 1][:2] if entries else (self.applied, self.term)
         times = {"log_time_ms": self.log_time_ms, "unix_time_ms": self.unix_time_ms}
         self._store(applied=applied, term=term, floor=floor, **times)
         self.db.own("COMMIT")
@@ -368,12 +424,17 @@ class OnDisk(Machine):
         self.db.trouble = None
         if self.doing in self._enders:
             raise Refused("the command has ended its transaction, by ON CONFLICT ROLLBACK or the like")
+        if self.doing in self._suspects:
+            raise sqlite3.IntegrityError("FOREIGN KEY constraint failed")
 
     def keep(self) -> None:
+        self._kept.append(self.doing)
+        self.db._close_cursors()
         if self.db.in_transaction:
             self.db.own("RELEASE leeky")
 
     def take_back(self) -> None:
+        self.db._close_cursors()
         if not self.db.in_transaction:
             return
         if self._is_in_batch:
