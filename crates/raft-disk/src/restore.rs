@@ -64,7 +64,7 @@ fn new_beginning(Position { index, term }: Position) -> Position {
 }
 
 /// The folders of a node's processes. If there is anything in them, the node has run before.
-pub(crate) const FOLDERS: [&str; 3] = ["member", "raft", "state-machine"];
+pub const FOLDERS: [&str; 3] = ["member", "raft", "state-machine"];
 
 /// The folder of the `raft` daemon, which must not run while a snapshot is placed.
 pub(crate) const RAFT_FOLDER: &str = "raft";

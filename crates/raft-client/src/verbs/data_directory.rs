@@ -5,13 +5,14 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
-use raft_disk::{LOCK_FILE, recovery::RECOVERY_FILE, restore::RESTORE_FILE, witness::WITNESS_FILE};
+use raft_disk::restore::{FOLDERS, RESTORE_FILE};
+use raft_disk::{LOCK_FILE, recovery::RECOVERY_FILE, witness::WITNESS_FILE};
 use rustix::fs::{Mode, OFlags};
 
 /// Lets the user of the node use all that a restore or a recovery may have written. Call it also after a refusal, which may have
 /// made locks. Errors are ignored: most of these files are missing, and the node says at its start if it cannot use one.
 pub fn give_files_to_node(data: &Path) {
-    let locks = ["member", "raft", "state-machine"].map(|it| format!("{it}/{LOCK_FILE}"));
+    let locks = FOLDERS.map(|it| format!("{it}/{LOCK_FILE}"));
     let others = [
         RESTORE_FILE.to_owned(),
         RECOVERY_FILE.to_owned(),

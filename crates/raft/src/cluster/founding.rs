@@ -48,7 +48,7 @@ pub struct FoundingFacts {
     /// A living node has not said yet what is on its disk.
     has_silent_node: bool,
     /// Its last cluster dissolved in favour of another one, or goes on without its old id.
-    gave_way: bool,
+    had_cluster: bool,
     heard_cluster: Option<ClusterId>,
 }
 
@@ -82,10 +82,10 @@ impl FoundingFacts {
         self.has_silent_node = unannounced;
     }
 
-    /// This node belonged to a cluster that has given way to another one. So it waits for that one for a while, even if
+    /// This node belonged to a cluster before. So it waits a while for that one, or for the one that has replaced it, even if
     /// it could found a cluster.
-    pub fn gave_way(&mut self) {
-        self.gave_way = true;
+    pub fn see_earlier_cluster(&mut self) {
+        self.had_cluster = true;
     }
 
     /// Another node answered that its disk is empty.
@@ -106,8 +106,8 @@ impl FoundingFacts {
             return FoundingStep::Joining;
         }
         let longest_wait = self.window * UNANNOUNCED_WINDOWS;
-        // This node's previous cluster dissolved itself in favour of another cluster. Give that one time to show up.
-        if self.gave_way && now < longest_wait {
+        // Give the earlier cluster, or the one that has replaced it, time to show up.
+        if self.had_cluster && now < longest_wait {
             return FoundingStep::Wait(
                 "this node was in a cluster before: waiting for that one, or for the one that it gave way to",
             );
@@ -184,8 +184,8 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
             FoundingStep::Wait(why) => show_waiting(&shared, "lobby", why, &mut logged),
         }
         // Whether to poll: new answers may change the decision, and so may time alone, if a single node waits for the cluster that has
-        // replaced its previous one (`gave_way`).
-        let must_poll = facts.asks() || (facts.may_found_alone && facts.gave_way);
+        // replaced its previous one (`had_cluster`).
+        let must_poll = facts.asks() || (facts.may_found_alone && facts.had_cluster);
         // `is_taken_out` sleeps before it asks the other nodes, so this is no busy loop.
         let removed_by_operator = async { while !is_taken_out(&shared, &members).await {} };
         tokio::select! {
@@ -226,7 +226,7 @@ fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts
     // So does a node that has given up its id: it may have begun alone, and its cluster has grown since.
     let had_other_id = config.found_alone && config.data_dir.join(RETIRED_FILE).exists();
     if had_other_id || !locked(&shared.others.ended).is_empty() {
-        facts.gave_way();
+        facts.see_earlier_cluster();
     }
     facts
 }
@@ -409,7 +409,7 @@ mod tests {
             let mut facts = FoundingFacts::new(true, alone, WINDOW);
             facts.see_members(true, false);
             facts.see_empty(at(0));
-            facts.gave_way();
+            facts.see_earlier_cluster();
             assert!(matches!(facts.decide(at(9999)), Wait(_)));
             assert_eq!(facts.decide(at(10_000)), Found { alone });
         }
