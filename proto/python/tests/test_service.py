@@ -486,13 +486,17 @@ def kinds_of(machine, *commands):
     return [outcome.kind for outcome in machine.execute(entries, 0)]
 
 
-def test_a_timer_that_violates_a_deferred_key_does_not_hinder_commands_also_after_a_restart(tmp_path):
+def test_timers_that_violate_a_deferred_key_do_not_hinder_commands_also_after_a_restart(tmp_path):
     class Orphans(Scripts):
         schema = Scripts.schema + "; CREATE TABLE children (id REFERENCES parents DEFERRABLE INITIALLY DEFERRED)"
 
         @timer(at=lambda self: 0)
         def orphan(self):
             self.db.execute("INSERT INTO children VALUES (9)")
+
+        @timer(at=lambda self: 0)
+        def another_orphan(self):
+            self.db.execute("INSERT INTO children VALUES (7)")
 
     for parents in (b"[1]", b"[1,2]"):
         machine = OnDisk(Orphans, tmp_path)
@@ -510,16 +514,32 @@ def test_a_command_is_taken_back_while_it_reads_the_rows_that_it_has_changed(tmp
     assert machine.query(b'["ids","parents"]') == (OK, b"[]")
 
 
-def test_sqlite_warns_where_it_differs_from_plain_sqlite3(capfd):
-    program = Scripts()
-    program.attempt("INSERT INTO parents VALUES (1); /* a; */ -- only comments; are left")
-    assert capfd.readouterr().err == ""
-    program.run("INSERT INTO parents VALUES (2) -- no semicolon")
-    assert "last statement of a script was not run" in capfd.readouterr().err
-    for warnings in (1, 0):
-        program.attempt("INSERT INTO parents VALUES (NULL); INSERT INTO parents VALUES (1)")
-        assert capfd.readouterr().err.count("takes nothing back") == warnings
-    assert program.ids("parents") == [1, 2, 3]
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no blobopen")
+def test_a_command_is_taken_back_while_it_has_a_blob_open(tmp_path):
+    class Blobs(Scripts):
+        schema = "CREATE TABLE blobs (content); INSERT INTO blobs VALUES (zeroblob(2))"
+
+        @command
+        def write(self, text):
+            blob = self.db.blobopen("blobs", "content", 1)
+            blob.write(text.encode())
+
+    assert kinds_of(OnDisk(Blobs, tmp_path), b'["write","too long"]', b'["write","ok"]') == [REJECTED, OK]
+
+
+def test_sqlite_warns_once_where_it_differs_from_plain_sqlite3(tmp_path, capfd):
+    machine = OnDisk(Scripts, tmp_path)
+
+    def warning_for(script):
+        assert kinds_of(machine, b'["attempt","%s"]' % script) == [OK]
+        return capfd.readouterr().err
+
+    assert warning_for(b"INSERT INTO parents VALUES (1); /* a; */ -- only comments; are left") == ""
+    assert "was not run" in warning_for(b"INSERT INTO parents VALUES (9) -- no semicolon")
+    twice = b"INSERT INTO parents VALUES (NULL); INSERT INTO parents VALUES (1)"
+    assert "takes nothing back" in warning_for(twice)
+    assert warning_for(twice) == ""
+    assert machine.query(b'["ids","parents"]') == (OK, b"[1,2,3]")
 
 
 def run_python(program, *options, **environment):

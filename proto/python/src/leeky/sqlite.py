@@ -81,7 +81,8 @@ class Database(sqlite3.Connection):
         self.row_factory = sqlite3.Row
         self._is_own = False
         self._warnings: set[str] = set()
-        self._cursors: WeakSet[Cursor] = WeakSet()
+        self._printed: set[str] = set()
+        self._cursors: WeakSet[Any] = WeakSet()
         #: There may be a foreign key that SQLite checks only at a commit.
         self._may_defer = False
         #: The last trouble of this node that a statement of the running command has met.
@@ -131,8 +132,13 @@ class Database(sqlite3.Connection):
         self._cursors.add(cursor)
         return cursor
 
+    def blobopen(self, *place: Any, **options: Any) -> Any:
+        blob = getattr(super(), "blobopen")(*place, **options)  # noqa: B009 (only since Python 3.11)
+        self._cursors.add(blob)
+        return blob
+
     def _close_cursors(self) -> None:
-        """End the statements whose rows the author has not all read. No savepoint can end before them."""
+        """Close the cursors and blobs that the author has left open. No savepoint can end before them."""
         if self._cursors:
             for cursor in list(self._cursors):
                 cursor.close()
@@ -159,17 +165,17 @@ class Database(sqlite3.Connection):
 
     def __exit__(self, kind: Any, *_error: Any) -> Any:
         if kind:
-            self._warn("`with self.db` takes nothing back: the changes stay if the command catches the exception")
+            self._warnings.add("`with self.db` takes nothing back: changes stay if the command catches the exception")
         return False
 
-    def _warn(self, text: str) -> None:
-        """Tell the author once that this connection differs from a plain one.
+    def _print_warnings(self) -> None:
+        """Tell the author once of each difference from a plain connection that a command has met.
 
-        The difference must stay: all versions of this package must make the same state from the same log.
+        The differences must stay: all versions of this package must make the same state from the same log.
         """
-        if text not in self._warnings:
-            self._warnings.add(text)
-            with suppress(Exception):  # A full or closed log must not change what the command does.
+        for text in sorted(self._warnings - self._printed):
+            self._printed.add(text)
+            with suppress(OSError):  # The log may be full or closed.
                 print(f"leeky: {text}", file=sys.stderr)
 
 
@@ -199,7 +205,8 @@ class Cursor(sqlite3.Cursor):
         return self._noting(sqlite3.Cursor.__next__)
 
     def _check(self, sql: str) -> None:
-        self.connection._may_defer |= "deferrable" in str(sql).lower()
+        text = str(sql).lower()
+        self.connection._may_defer |= "deferred" in text and "deferrable" in text
         if not self.connection.in_transaction:
             raise sqlite3.ProgrammingError(
                 "a ROLLBACK within a statement or trigger has ended the transaction: use ABORT there"
@@ -225,7 +232,7 @@ class Cursor(sqlite3.Cursor):
                 statement += ";"
         # Warn unless the rest is only comments.
         if not sqlite3.complete_statement(";" + statement):
-            self.connection._warn("the last statement of a script was not run: end it with ; before any comment")
+            self.connection._warnings.add("the last statement of a script was not run: put ; before a comment")
         return self
 
 
@@ -237,6 +244,32 @@ def _refuse(what: str) -> None:
 
 _OUTCOMES = 'CREATE TABLE leeky_outcomes ("index" INTEGER PRIMARY KEY, term, kind, data)'
 _PLACE = ("applied", "term", "floor", "cluster", "node", "log_time_ms", "unix_time_ms")
+
+
+class _Violation:
+    """Finds out which part of an entry violates a deferred foreign key: its command, or a timer. SQLite does not say.
+
+    The entry runs again without each part in turn, then without all timers, and at last without all parts.
+    """
+
+    def __init__(self) -> None:
+        #: The parts that have succeeded in the latest run, as :attr:`Machine.doing` names them.
+        self.kept: list[str] = []
+        #: The parts that must not run.
+        self.refused: set[str] = set()
+        self._seen: set[str] = set()
+        self._tried = [self.refused]
+
+    def try_next(self) -> bool:
+        """After a failed commit, choose other parts to refuse. Returns whether any choice was left."""
+        self._seen = self._seen.union(self.kept)
+        timers = {part for part in self._seen if part.startswith("the timer")}
+        for parts in [*({part} for part in sorted(self._seen)), timers, self._seen]:
+            if parts not in self._tried:
+                self._tried.append(parts)
+                self.refused = parts
+                return True
+        return False
 
 
 class OnDisk(Machine):
@@ -251,10 +284,7 @@ class OnDisk(Machine):
         self._outcomes_bytes = OUTCOMES_BYTES_MAX
         #: What has ended the transaction of the batch that is run.
         self._enders: set[str] = set()
-        #: The timers and the command of the latest entry, if they have succeeded.
-        self._kept: list[str] = []
-        #: Those that are refused, because they seem to violate a deferred foreign key.
-        self._suspects: set[str] = set()
+        self._violation = _Violation()
         self.folder = data / "state-machine"
         self._open()
         if self.node and self.node == _retired(data):
@@ -303,7 +333,8 @@ class OnDisk(Machine):
         place = self.db.own(f"SELECT {', '.join(_PLACE)} FROM leeky_place").fetchone()
         for name, value in zip(_PLACE, place):
             setattr(self, name, value)
-        self.db._may_defer = bool(self.db.own("SELECT 1 FROM sqlite_master WHERE sql LIKE '%deferrable%'").fetchall())
+        deferred = self.db.own("SELECT 1 FROM sqlite_master WHERE sql LIKE '%deferrable%deferred%'")
+        self.db._may_defer = bool(deferred.fetchall())
 
     def _store(self, **place: Any) -> None:
         names = ", ".join(f"{name} = ?" for name in place)
@@ -351,11 +382,11 @@ class OnDisk(Machine):
     def execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
         self._enders.clear()
         outcomes: list[Outcome] = []
-        tried: set[str] = set()
         while True:
             times = self.log_time_ms, self.unix_time_ms
             try:
                 outcomes += self._execute(entries[len(outcomes) :], floor)
+                self._violation = _Violation()
                 if len(outcomes) == len(entries):
                     return outcomes
                 continue
@@ -363,14 +394,10 @@ class OnDisk(Machine):
                 # All entries of the transaction are taken back. They run again, without what has ended it.
                 self._enders.add(self.doing)
             except sqlite3.IntegrityError:
-                # The commit has failed, because the last entry violates a deferred foreign key. SQLite does not say
-                # whether its command or a timer did that. So the entry runs again without each, and then without all.
-                if not self._kept:
+                # The commit has failed, because the last entry violates a deferred foreign key.
+                if not self._violation.try_next():
                     raise
                 self.db.own("ROLLBACK")
-                untried = [part for part in self._kept if part not in tried]
-                self._suspects = set(untried[-1:] or tried)
-                tried |= self._suspects
             self.log_time_ms, self.unix_time_ms = times
 
     def _execute(self, entries: list[Committed], floor: int) -> list[Outcome]:
@@ -378,7 +405,7 @@ class OnDisk(Machine):
         outcomes = []
         self.db.own("BEGIN IMMEDIATE")
         for entry in entries:
-            self._kept.clear()
+            self._violation.kept.clear()
             # Before the command, so that last_insert_rowid() begins with the same value on all nodes.
             self.db.own("INSERT INTO leeky_outcomes VALUES (?, ?, 0, x'')", (entry.index, entry.term))
             outcome = Outcome(entry.term, *self.run(entry))
@@ -398,6 +425,7 @@ class OnDisk(Machine):
         self.db.own("COMMIT")
         self.applied, self.term, self.floor = applied, term, floor
         self._is_dirty.set()
+        self.db._print_warnings()
         return outcomes
 
     def _crowded(self, floor: int) -> int:
@@ -424,11 +452,11 @@ class OnDisk(Machine):
         self.db.trouble = None
         if self.doing in self._enders:
             raise Refused("the command has ended its transaction, by ON CONFLICT ROLLBACK or the like")
-        if self.doing in self._suspects:
+        if self.doing in self._violation.refused:
             raise sqlite3.IntegrityError("FOREIGN KEY constraint failed")
 
     def keep(self) -> None:
-        self._kept.append(self.doing)
+        self._violation.kept.append(self.doing)
         self.db._close_cursors()
         if self.db.in_transaction:
             self.db.own("RELEASE leeky")
