@@ -201,3 +201,16 @@ async fn under_nohup_the_command_and_all_processes_above_it_ignore_a_closed_term
     let ignores = |line: &str| u64::from_str_radix(&line["SigIgn:\t".len()..], 16).unwrap() & 1;
     assert_eq!(Vec::from_iter(printed.lines().map(ignores)), [1; 4]);
 }
+
+/// The holder gives the lock back between a refused LOCK and the question how long the lock still lasts.
+#[tokio::test]
+async fn a_client_that_waits_gets_a_lock_that_has_just_become_free() {
+    let node = store().await;
+    node.node.steps.lock().unwrap().clear();
+    for time_left in [ResultKind::Ok, ResultKind::NotFound] {
+        node.will(Step::Say(ResultKind::Rejected, b"job is locked: 5"));
+        node.will(Step::Say(time_left, b"3"));
+    }
+    let words = ["lock", "job", "--wait", "60", "--", "echo", "it runs"];
+    node.run(&words).await.assert_prints(0, b"it runs\n");
+}

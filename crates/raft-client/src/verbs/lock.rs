@@ -223,11 +223,13 @@ impl Lock {
                     return Err(ClientError::Locked(refusal));
                 }
                 sleep(RETRY_INTERVAL).await;
-            } else if last_refusal.as_ref() == Some(&refusal) {
+                continue;
+            }
+            // A single refusal without a holder is no error: the lock may have ended between LOCK and `is_held`. The refusal has the
+            // token of that holder, whose lock ends only once. So the same text a second time has another reason.
+            if last_refusal.as_ref() == Some(&refusal) {
                 return Err(ClientError::Rejected(refusal));
             }
-            // A single refusal without a holder is no error: the lock may have expired between LOCK and `is_held`. A refusal by a
-            // holder contains that holder's unique token, so this race cannot produce the same text twice.
             last_refusal = Some(refusal);
         }
     }
