@@ -703,10 +703,17 @@ impl Driver {
         }
         // The peers that reject this node's id. Update the alarm if they have changed, unless the daemon is ending anyway.
         let refused_by: Vec<_> = self.raft.refused_by().collect();
-        if refused_by != self.refused_by && self.parts.shared.ending.borrow().is_none() {
+        if refused_by != self.refused_by && !self.is_about_to_end() {
             self.refused_by = refused_by;
             self.alarm_if_refused();
         }
+    }
+
+    /// Whether the daemon is ending, or will end when its leader says that the removal of this node is committed.
+    fn is_about_to_end(&self) -> bool {
+        let shared = &self.parts.shared;
+        let is_removed = self.raft.configuration().1.removed.contains(&shared.id);
+        shared.ending.borrow().is_some() || (is_removed && self.raft.leader().is_some())
     }
 
     /// Raises an alarm while other nodes refuse this one, and too few of them to be sure that they are right (rule: word

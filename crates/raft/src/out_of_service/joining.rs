@@ -51,8 +51,8 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
             failures += 1;
             if failures == CERTIFY_PATIENCE {
                 advice = format!(
-                    ". If no node of the cluster is left, begin a new one on one machine: stop the node, raft-client secure init \
-                     --data {}, start it",
+                    ". If the cluster runs, check that LEEKY_JOIN_TOKEN is one of its tokens. If no node of the cluster is left, \
+                     begin a new one on one machine: stop the node, raft-client secure init --data {}, start it",
                     config.data_dir.display()
                 );
             }

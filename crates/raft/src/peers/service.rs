@@ -170,7 +170,15 @@ impl PeerService {
         if logged.len() < MAX_PEERS && !logged.contains_key(&ip) {
             logged.insert(ip, Instant::now());
             let reason = status.message();
-            say!(warn, "CONNERROR", "refused a stream from {ip}: {reason}");
+            // A node that a person has just taken out may call once more, before it learns of that.
+            match status
+                .metadata()
+                .get(REFUSAL_HEADER)
+                .is_some_and(|it| it == STAY_OUT)
+            {
+                true => say!(info, "CONNERROR", "refused a stream from {ip}: {reason}"),
+                false => say!(warn, "CONNERROR", "refused a stream from {ip}: {reason}"),
+            }
         }
     }
 

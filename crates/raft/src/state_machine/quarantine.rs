@@ -51,8 +51,8 @@ pub async fn begin(
         "{STATE_DIFFERS}: it differs from {difference}. It answers no clients until {remedy}"
     );
     if is_only_voter(shared) {
-        sentence += ". It is the only voter. If the difference stays, find out which state is right, and take the other node out \
-                     with `raft-client leave`. If this node is then alone, restart it";
+        sentence += ". It is the only voter. If the difference stays, find out whose state is wrong, and take that node out with \
+                     `raft-client leave`. If this node is then alone, restart it";
     }
     show(shared, sentence);
 }
