@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use raft_client::{Client, Credentials, Options, parse_endpoints};
 use rustix::process::{Pid, Signal, kill_process};
 use state_machine_sdk::{Entry, Limits, Listen, Outcome, StateMachine, Volatile};
 use tonic::{Status, Streaming};
@@ -137,10 +138,13 @@ fn every_change_is_told_once_and_in_order_while_the_nodes_that_tell_it_are_kille
     let watcher = Watcher::start(&cluster, &nodes, &["key", "--from", "1"]);
     let (stop, written) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let count = || written.lock().unwrap().len();
-    let (client, runtime) = (
-        cluster.client(leader),
-        tokio::runtime::Runtime::new().unwrap(),
-    );
+    // The library repeats an entry while the leader hands over, as it does when its disk is slow.
+    let mut client = Client::new(Options {
+        endpoints: parse_endpoints(&cluster.endpoints()).unwrap(),
+        timeout: SOON,
+        credentials: Credentials::default(),
+    });
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
         scope.spawn(|| {
@@ -154,13 +158,8 @@ fn every_change_is_told_once_and_in_order_while_the_nodes_that_tell_it_are_kille
                     5 => format!("PUT other {number}"),
                     _ => format!("PUT key{} {number}", number % 10),
                 };
-                let request = pb::PutEntryRequest {
-                    entry: entry.clone().into(),
-                    ..pb::PutEntryRequest::default()
-                };
-                let mut client = client.clone();
-                let reply = runtime.block_on(async move { client.put_entry(request).await });
-                let reply = reply.unwrap().into_inner();
+                let reply = runtime.block_on(client.put_entry(entry.clone().into()));
+                let reply = reply.unwrap();
                 if reply.kind() == ResultKind::Ok && !entry.contains("other") {
                     let line = format!("{} {entry}", reply.index);
                     written.lock().unwrap().push(line);
