@@ -154,6 +154,16 @@ fn a_backup_ends_with_the_error_of_a_disk_that_cannot_read_any_snapshot() {
     let refused = cluster.raft_client(&["snapshot", "save", file.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("Input/output error"), "{said}");
+    // The client shows the error of its last attempt, whose time may end before the next snapshot is there.
+    for timeout_ms in 1..=20 {
+        let request = pb::SaveSnapshotRequest {
+            timeout_ms,
+            ..pb::SaveSnapshotRequest::default()
+        };
+        let refused = cluster.block_on(cluster.client(1).save_snapshot(request));
+        let said = refused.unwrap_err().message().to_owned();
+        assert!(!said.ends_with("was there in time"), "{said}");
+    }
 }
 
 /// `reason` is what the leader logs about the damage.

@@ -181,6 +181,9 @@ impl Snapshots {
     ) -> Result<Position, CallError> {
         // This changes after each attempt to take a snapshot, and holds the error if the attempt has failed.
         let mut attempts = self.state.last_attempt_error.subscribe();
+        // A timeout must not hide that the disk fails.
+        let damage = self.store.damaged().pop();
+        let damage = damage.map_or(String::new(), |it| format!(": {}", it.what));
         loop {
             // A state that differs from that of the other nodes is not given to clients.
             self.check_quarantine()?;
@@ -194,7 +197,7 @@ impl Snapshots {
             self.want(index);
             let attempted = timeout_at(deadline, attempts.changed()).await;
             if !matches!(attempted, Ok(Ok(()))) {
-                let sentence = format!("no snapshot as of entry {index} was there in time");
+                let sentence = format!("no snapshot as of entry {index} was there in time{damage}");
                 return Err((ErrorKind::NoSnapshot, sentence));
             }
             if let Some(reason) = &*attempts.borrow_and_update() {
