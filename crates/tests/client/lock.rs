@@ -25,7 +25,7 @@ async fn store() -> Fake {
 
 /// Runs a command of the shell under a lock, until nobody holds its output any more.
 async fn locked(node: &Fake, script: &str) -> Ran {
-    let words = ["lock", "job", "--ttl", "2s", "--", "sh", "-c", script];
+    let words = ["lock", "job", "--", "sh", "-c", script];
     timeout(PATIENCE, node.run(&words))
         .await
         .expect("a part of the command lives on")
@@ -135,16 +135,27 @@ async fn a_lost_lock_ends_also_what_has_left_the_group() {
             "begun\ntold\n",
         ),
         (format!("exec setsid sh -c \"{script}\""), "begun\ntold\n"),
-        (format!("{} & wait", DESERTERS[0]), ""),
+        (format!("{} & echo begun; wait", DESERTERS[0]), "begun\n"),
     ] {
         let node = store().await;
+        let mut client = raft_client(&node.address.to_string())
+            .args(["lock", "job", "--ttl", "8s", "--", "sh", "-c", &way])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut output = BufReader::new(client.stdout.take().unwrap());
+        let mut text = String::new();
+        // The lock is lost only when the command has begun.
+        output.read_line(&mut text).await.unwrap();
         node.will(Step::Say(ResultKind::Rejected, b"somebody else has it"));
-        let ran = locked(&node, &way).await;
-        assert_eq!((ran.code, &ran.stdout[..]), (27, said.as_bytes()), "{way}");
+        let rest = timeout(PATIENCE, output.read_to_string(&mut text)).await;
+        rest.expect("a part of the command lives on").unwrap();
+        let code = client.wait().await.unwrap().code();
+        assert_eq!((code, &*text), (Some(27), said), "{way}");
     }
 }
 
-/// The first answer is lost. The client's retry gets the token from the session, when the lock has ended long ago.
+/// The first answer is lost. The client's retry gets the token from the session, when most of the time of the lock is over.
 #[tokio::test]
 async fn a_lock_that_is_granted_late_is_renewed_before_the_command_starts() {
     let ended = [(ResultKind::Rejected, b"-"), (ResultKind::Ok, b"8")];
@@ -154,9 +165,9 @@ async fn a_lock_that_is_granted_late_is_renewed_before_the_command_starts() {
         for (kind, data) in answers {
             node.will(Step::Say(*kind, *data));
         }
-        let ran = locked(&node, "echo $RAFT_LOCK_TOKEN").await;
-        ran.assert_prints(0, token);
-        assert_eq!(node.entries()[2], b"RENEW job 7 2000ms");
+        let words = ["lock", "job", "--ttl=3s", "printenv", "RAFT_LOCK_TOKEN"];
+        node.run(&words).await.assert_prints(0, token);
+        assert_eq!(node.entries()[2], b"RENEW job 7 3000ms");
     }
 }
 
