@@ -293,7 +293,8 @@ fn exit_like(status: ExitStatus) -> ! {
         process::exit(status.code().unwrap_or(1));
     };
     // This process catches signals, and another program in its place does not. A second core file would be of no use.
-    let script = "ulimit -c 0; kill -\"$0\" $$";
+    // Under `nohup` the shell survives SIGHUP, and must not report a success then.
+    let script = "ulimit -c 0; kill -\"$0\" $$; exit $((128 + $0))";
     let _ = Command::new("sh")
         .args(["-c", script, &signal.to_string()])
         .exec();
