@@ -119,7 +119,9 @@ impl Raft {
     /// configuration change has removed the node, or when it turns out that the node must stay. A node that does not lead
     /// refuses.
     pub(crate) fn leave(&mut self, request: RequestId, node: NodeId) {
-        if self.is_leader() && !self.configuration().1.contains(node) {
+        // Another leader may drop a configuration that is not committed, and the node would be a member again.
+        let (index, configuration) = self.configuration();
+        if self.is_leader() && index <= self.commit_index && !configuration.contains(node) {
             let sentence = format!("{node} is not in the configuration");
             // Not a member: answer at once with "removed" (`true`).
             return self.send_leave_answers(vec![request], true, &sentence);

@@ -121,6 +121,30 @@ fn leaves_are_gathered() {
     assert_eq!((next.voters.len(), next.removed.len()), (3, 2));
 }
 
+/// Rule: graceful leave. Another leader may drop a change that is not committed, so it does not count for a second request either.
+#[test]
+fn a_repeated_leave_waits_for_the_commit() {
+    let mut one = One::leader(1, &[1, 2, 3, 4, 5], &[1]);
+    let leave = |request| Input::Leave {
+        request,
+        node: node(5),
+    };
+    let removals = |effects: Vec<Effect>| {
+        let is_removal = |it: &&Effect| matches!(it, Effect::LeaveDecided { removed: true, .. });
+        effects.iter().filter(is_removal).count()
+    };
+    one.settle(leave(1));
+    one.all_ack();
+    one.wait(milliseconds(500));
+    let (term, joint) = (one.raft.term(), one.raft.last().index);
+    for peer in [2, 3, 4] {
+        one.hear(peer, ack(term, joint));
+    }
+    assert!(!one.raft.configuration().1.contains(node(5)));
+    assert_eq!(removals(one.settle(leave(2))), 0);
+    assert_eq!(removals(one.all_ack()), 2);
+}
+
 /// Rules: graceful leave; dead voter. Three of five have died a moment ago, when a fourth one leaves. If the leader counted on
 /// the three, it would append a configuration that no majority can ever commit, and no other node could lead any more.
 #[test]
