@@ -115,8 +115,9 @@ pub trait Keys {
 
 /// The keys within a transaction, which sees its own changes.
 ///
-/// All commands of one batch together may change up to 256 MiB. With more the SDK ends, and after its restart gets the entries one by one.
-/// A single command that changes more ends the state machine of every node again and again, until `raft-client skip` leaves it out.
+/// All commands of one batch together may change up to 256 MiB. A key that they write several times counts with its last value. With more
+/// the SDK ends, and after its restart gets these entries one by one. A single command that changes more ends the state machine of every
+/// node again and again, until `raft-client skip` leaves it out. If [`Program::wake`] does that, only a corrected program helps.
 ///
 /// A key has 1 to [`MAX_KEY_BYTES`] bytes, and a value has up to [`MAX_VALUE_BYTES`]. With others, these functions panic. The SDK then
 /// changes nothing, refuses the whole batch, and names the entry. So check that a key from a client is not empty.

@@ -11,11 +11,10 @@ mod part;
 mod state;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
-use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::ops::{Bound, Range, RangeInclusive};
+use std::ops::{Bound, RangeInclusive};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -26,19 +25,18 @@ use raft_disk::retired::RETIRED_FILE;
 use raft_disk::{DirectoryLock, Disk, RealDisk, read_small};
 use tracing::{info, warn};
 
-use super::timers::Timers;
-use super::tree::Tree;
-use super::{Changes, Item, Keys, Program, check_lengths, snapshot, stored_time};
+use super::{Item, Keys, Program, snapshot};
 use crate::panics::locked;
 use crate::{
-    DurableStateMachine, Entry, Event, Filter, Finish, Outcome, Snapshot, SnapshotWork,
-    StorageError, Transaction, TransactionWork, TransferError, bound_node_id,
+    DurableStateMachine, Filter, Finish, Outcome, Snapshot, SnapshotWork, StorageError,
+    TransactionWork, TransferError, bound_node_id,
 };
 use files::{Files, sync_folder, with_path};
 use frame::{CHANGE_BYTES, Frame, changes};
 use new_state::NewState;
-use part::{Location, Part};
-use state::{StoredState, TIMER, VALUE, file_key, keys_in, record_key};
+use part::Part;
+use state::{StoredState, keys_in};
+use transaction::OpenTransaction;
 
 /// The folder of a node's state, in that of its state machine.
 const STATE: &str = "state";
@@ -484,162 +482,6 @@ fn write_files<T>(
         *guard = Some(files);
     }
     done
-}
-
-/// An open transaction. Only one is open at a time, so the state before it is that of the store.
-struct OpenTransaction<'s> {
-    program: &'s dyn Program,
-    before: StoredState,
-    frame: Frame,
-    /// Where the new values are in the frame, by their keys; `None` stands for a removed one.
-    changed: BTreeMap<Box<[u8]>, Option<Range<usize>>>,
-    timers: Timers,
-    /// All keys with the changes. Their locations mean nothing. It is made when the program first looks for the next key, since most
-    /// commands do not.
-    keys: OnceCell<Tree<Location>>,
-    /// The events since the last call of `take_events`.
-    events: Vec<Event>,
-}
-
-impl<'s> OpenTransaction<'s> {
-    fn after(before: StoredState, frame: Frame, program: &'s dyn Program) -> Self {
-        Self {
-            program,
-            timers: before.timers.clone(),
-            before,
-            frame,
-            changed: BTreeMap::new(),
-            keys: OnceCell::new(),
-            events: Vec::new(),
-        }
-    }
-
-    fn change(&mut self, key: Box<[u8]>, value: Option<&[u8]>) {
-        let range = self.frame.push(&key, value);
-        if let Some(keys) = self.keys.get_mut() {
-            keys.set(&key, value.map(|_| Location::default()));
-        }
-        self.changed.insert(key, value.map(|_| range));
-    }
-
-    /// The changes, and the buffer in which they were collected. The state before them is given back, because a commit has to copy
-    /// what others hold.
-    fn finish(mut self) -> Result<(Option<Bytes>, Vec<u8>), StorageError> {
-        let changes = self.frame.seal()?;
-        Ok((changes, self.frame.into_buffer()))
-    }
-}
-
-impl Keys for OpenTransaction<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let key = file_key(VALUE, key);
-        match self.changed.get(&key) {
-            Some(range) => Ok(range.clone().map(|range| self.frame.value(range))),
-            None => self.before.value(&key),
-        }
-    }
-
-    fn next(&self, from: Bound<&[u8]>) -> Option<&[u8]> {
-        let keys = self.keys.get_or_init(|| {
-            let mut keys = self.before.entries.clone();
-            for (key, range) in &self.changed {
-                keys.set(key, range.as_ref().map(|_| Location::default()));
-            }
-            keys
-        });
-        keys_in(keys, from).next().map(|(key, _)| key)
-    }
-
-    fn timer(&self, key: &[u8]) -> Option<Duration> {
-        self.timers.of(key).map(Duration::from_millis)
-    }
-
-    fn first_timer(&self) -> Option<(Duration, &[u8])> {
-        self.timers.first()
-    }
-
-    fn timer_count(&self) -> usize {
-        self.timers.count
-    }
-
-    fn timer_bytes(&self) -> usize {
-        self.timers.bytes
-    }
-}
-
-impl Changes for OpenTransaction<'_> {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        check_lengths(key, value);
-        self.change(file_key(VALUE, key), Some(value));
-        Ok(())
-    }
-
-    fn delete(&mut self, key: &[u8]) -> Result<bool, StorageError> {
-        self.set_timer(key, None);
-        let key = file_key(VALUE, key);
-        let found = match self.changed.get(&key) {
-            Some(range) => range.is_some(),
-            None => self.before.has(&key),
-        };
-        if found {
-            self.change(key, None);
-        }
-        Ok(found)
-    }
-
-    fn set_timer(&mut self, key: &[u8], at: Option<Duration>) {
-        let at = at.map(stored_time);
-        if at == self.timers.of(key) {
-            return;
-        }
-        check_lengths(key, b"");
-        self.timers.set(key, at);
-        let at = at.map(u64::to_be_bytes);
-        self.change(file_key(TIMER, key), at.as_ref().map(|at| &at[..]));
-    }
-
-    fn emit(&mut self, event: Event) {
-        self.events.push(event);
-    }
-}
-
-impl Transaction for OpenTransaction<'_> {
-    fn execute(&mut self, entry: &Entry, command: &[u8]) -> Result<Outcome, StorageError> {
-        let program = self.program;
-        program.execute(self, entry, command)
-    }
-
-    fn timer(&self) -> Option<Duration> {
-        Some(self.timers.first()?.0)
-    }
-
-    fn wake(&mut self, entry: &Entry) -> Result<(), StorageError> {
-        let program = self.program;
-        program.wake(self, entry)
-    }
-
-    fn take_events(&mut self) -> Vec<Event> {
-        std::mem::take(&mut self.events)
-    }
-
-    fn put_record(&mut self, key: u64, value: &[u8]) -> Result<(), StorageError> {
-        self.change(record_key(key), Some(value));
-        Ok(())
-    }
-
-    fn remove_records(&mut self, first: u64, last: u64) -> Result<(), StorageError> {
-        // The range of a map panics if it ends before it begins.
-        if first <= last {
-            let before = self.before.records(first..=last);
-            let mut keys = before.map(|(key, _)| key.into()).collect::<Vec<_>>();
-            let new = self.changed.range(record_key(first)..=record_key(last));
-            keys.extend(new.map(|(key, _)| key.clone()));
-            for key in keys {
-                self.change(key, None);
-            }
-        }
-        Ok(())
-    }
 }
 
 /// The state after one commit, for the SDK.

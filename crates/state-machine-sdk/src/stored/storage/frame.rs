@@ -24,7 +24,7 @@ pub(super) const CHANGE_BYTES: u64 = 8;
 const REMOVED: u32 = u32::MAX;
 
 /// The longest changes of one commit, in bytes. The largest batch of a daemon has 16 MiB, and needs up to four times as many.
-const MAX_BYTES: usize = 256 << 20;
+pub(super) const MAX_BYTES: usize = 256 << 20;
 
 /// A longer buffer is not kept for the next frame.
 const KEPT_BYTES: usize = 16 << 20;
@@ -68,8 +68,18 @@ impl Frame {
         begin..self.0.len()
     }
 
-    pub fn value(&self, range: Range<usize>) -> Bytes {
-        Bytes::copy_from_slice(&self.0[range])
+    pub fn value(&self, range: Range<usize>) -> &[u8] {
+        &self.0[range]
+    }
+
+    /// Fails if the frame is so long that nobody could read it again, even with `unneeded` bytes less.
+    pub fn check_length(&self, unneeded: usize) -> Result<(), StorageError> {
+        match self.0.len() - HEAD_BYTES - unneeded {
+            ..=MAX_BYTES => Ok(()),
+            length => Err(StorageError::new(format!(
+                "one batch changes {length} bytes, and {MAX_BYTES} can be stored at once: nothing was written"
+            ))),
+        }
     }
 
     /// Writes the head, and returns a copy of the whole frame; `None` if there are no changes.
@@ -77,15 +87,10 @@ impl Frame {
     /// # Errors
     /// When the changes are so long that nobody could read them again.
     pub fn seal(&mut self) -> Result<Option<Bytes>, StorageError> {
+        self.check_length(0)?;
         let (begin, changes) = self.0.split_at_mut(HEAD_BYTES);
         if changes.is_empty() {
             return Ok(None);
-        }
-        if changes.len() > MAX_BYTES {
-            let length = changes.len();
-            return Err(StorageError::new(format!(
-                "one batch changes {length} bytes, and {MAX_BYTES} can be stored at once: nothing was written"
-            )));
         }
         begin.copy_from_slice(&head(changes));
         Ok(Some(Bytes::copy_from_slice(&self.0)))

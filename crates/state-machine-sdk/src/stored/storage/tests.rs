@@ -15,7 +15,8 @@ use raft_disk::SimDisk;
 use raft_disk::sim::{Fault, Operation};
 
 use super::*;
-use crate::stored::InMemory;
+use crate::stored::{Changes, InMemory};
+use crate::{Entry, Event, Transaction};
 use programs::Words;
 
 /// The format of the test program.

@@ -364,3 +364,49 @@ fn a_folder_belongs_to_one_process_and_keeps_the_state() {
     assert_eq!(whole(&store).0[&b"a"[..]], b"1");
     std::fs::remove_dir_all(&folder).unwrap();
 }
+
+/// A program keeps a document under one key, and a node that catches up gets full batches.
+#[test]
+fn a_value_that_a_batch_replaces_again_and_again_counts_once() {
+    let count = |state: &mut dyn Changes| {
+        let mut document = state.get(b"a").unwrap().map_or(vec![0; 1 << 20], Vec::from);
+        match document.len() - (1 << 20) {
+            0 => state.put(b"b", b"is deleted by the next batch").unwrap(),
+            1 => assert!(state.delete(b"b").unwrap()),
+            2 => state.put(b"c", b"stays").unwrap(),
+            _ => assert_eq!(state.get(b"c").unwrap().unwrap(), "stays"),
+        }
+        document.push(7);
+        state.put(b"a", &document).unwrap();
+        state.set_timer(b"a", Some(Duration::from_secs(document.len() as u64)));
+    };
+    let disk = Arc::new(SimDisk::new(1));
+    let open = || Arc::new(Stored::on(disk.clone(), Function(count), PART_BYTES, None).unwrap());
+    let store = open();
+    let mut engine = Engine::open(store.clone(), Limits::default()).unwrap();
+    engine.handshake(&hello(1)).unwrap();
+    engine.execute(&batch(1, 1, &["x"])).unwrap();
+    engine.execute(&batch(1, 2, &["x"; 300])).unwrap();
+    store.sync().unwrap();
+    drop((engine, store));
+    let mut expected = InMemory::default();
+    (0..301).for_each(|_| count(&mut expected));
+    assert!(open().reader().read(seen) == seen(&expected));
+}
+
+/// Otherwise the rest of the batch could fill the memory.
+#[test]
+fn a_batch_ends_at_the_command_with_which_it_changes_too_much() {
+    let commands = Arc::new(AtomicU64::new(0));
+    let (counted, value) = (commands.clone(), vec![0; 60 << 20]);
+    let program = Function(move |state: &mut dyn Changes| {
+        let key = counted.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+        state.put(&key, &value).unwrap();
+    });
+    let store = Stored::on(Arc::new(SimDisk::new(1)), program, PART_BYTES, None).unwrap();
+    let mut engine = Engine::open(Arc::new(store), Limits::default()).unwrap();
+    engine.handshake(&hello(1)).unwrap();
+    let error = format!("{:?}", engine.execute(&batch(1, 1, &["x"; 6])).unwrap_err());
+    assert!(error.contains("can be stored at once"), "{error}");
+    assert_eq!(commands.load(Ordering::Relaxed), 5);
+}
