@@ -570,7 +570,7 @@ fn run_entry(
         }
         let outcome = match command {
             // `bounded` replaces an outcome that is too large by a short message.
-            Some(command) => bounded(transaction.execute(entry, command)?),
+            Some(command) => bounded(transaction.execute(entry, command)?, Outcome::ok),
             None => Outcome::Ok(Bytes::new()),
         };
         Ok((outcome, transaction.take_events()))
@@ -597,14 +597,18 @@ pub fn query(machine: &dyn DurableStateMachine, query: &[u8]) -> Result<(u64, Ou
     read(machine, |snapshot| {
         let header = Header::read(snapshot)?;
         match catch_panic(|| snapshot.query(query)) {
-            Ok(outcome) => Ok(Ok((header.applied_index, bounded(outcome?)))),
+            Ok(outcome) => Ok(Ok((
+                header.applied_index,
+                bounded(outcome?, Outcome::Rejected),
+            ))),
             Err(message) => Ok(Err(Refusal::QueryPanicked(message).into())),
         }
     })?
 }
 
-/// Replaces an outcome that is too large by a sentence that says so.
-fn bounded(outcome: Outcome) -> Outcome {
+/// Replaces an outcome that is too large by a sentence that says so. `instead_of_ok` says what becomes of a success: a command has
+/// been applied all the same, but a query without its answer has failed.
+fn bounded(outcome: Outcome, instead_of_ok: fn(String) -> Outcome) -> Outcome {
     let length = outcome.data().len();
     if length <= MAX_OUTCOME_BYTES {
         return outcome;
@@ -614,7 +618,7 @@ fn bounded(outcome: Outcome) -> Outcome {
          passed on, and was dropped"
     );
     match outcome {
-        Outcome::Ok(_) => Outcome::ok(sentence),
+        Outcome::Ok(_) => instead_of_ok(sentence),
         Outcome::Rejected(_) => Outcome::Rejected(sentence),
         Outcome::NotFound(_) => Outcome::NotFound(sentence),
     }

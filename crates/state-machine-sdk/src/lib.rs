@@ -184,7 +184,8 @@ pub struct Entry {
 pub enum Outcome {
     /// Success; the bytes are the result.
     Ok(Bytes),
-    /// The command was refused or not understood, and the state did not change. The sentence says why.
+    /// The command was refused or not understood. The sentence says why. Clients expect that the state did not change, and the SDK
+    /// takes nothing back: so check a command before you change anything.
     Rejected(String),
     /// The requested item does not exist; the sentence names it.
     NotFound(String),
@@ -280,8 +281,7 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// Returns the changes by the last entry, and removes them. This crate calls it after each entry. A refused command
-    /// changes nothing.
+    /// Returns the changes by the last entry, and removes them. This crate calls it after each entry, also after a refused one.
     fn take_events(&mut self) -> Vec<Event> {
         Vec::new()
     }
@@ -299,7 +299,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Returns the whole state in the first format. No command runs during this call, so clients wait if it takes
-    /// seconds.
+    /// seconds. A snapshot of more than 4 GiB is refused, and the log then grows: use [`stored`] for such a state.
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
     }
@@ -409,7 +409,7 @@ pub trait Transaction {
     }
 
     /// Returns the changes by the last entry, and removes them. This crate calls it after each entry, and sends
-    /// the events once the transaction is committed. A refused command changes nothing.
+    /// the events once the transaction is committed, also those of a refused command.
     fn take_events(&mut self) -> Vec<Event> {
         Vec::new()
     }

@@ -95,7 +95,7 @@ pub const SNAPSHOT_TURN_WAIT: Duration = Duration::from_secs(1);
 /// yet.
 pub const RESTORE_ROOM_BYTES: u64 = 32 << 20;
 
-/// The largest snapshot that a machine in memory reads, in bytes: it needs all of them at once.
+/// The largest snapshot that a machine in memory writes or reads, in bytes: it needs all of them at once.
 pub const MAX_VOLATILE_SNAPSHOT_BYTES: u64 = 4 << 30;
 
 /// Watches that are open at the same time; more are refused.

@@ -144,10 +144,14 @@ impl Answers {
     fn thread(&self) -> BoxFuture<'static, Result<(), Status>> {
         let (service, epoch, queries) = (self.service.clone(), self.epoch, self.queries.clone());
         let thread = async move {
-            let _running = service.shared.queries_running.acquire().await.ok();
+            let permit = service.shared.queries_running.clone().acquire_owned().await;
             service.check_not_failed()?;
             let (machine, nonce) = (service.shared.machine.clone(), service.nonce());
-            let answer = move || answer_queries(&*machine, &queries, epoch, nonce);
+            let answer = move || {
+                // The thread keeps the permit, because it goes on when the call is given up.
+                let _running = permit;
+                answer_queries(&*machine, &queries, epoch, nonce)
+            };
             service.blocking(answer).await
         };
         thread.boxed()
@@ -273,7 +277,10 @@ mod tests {
                 _ = begun.recv() => {}
             }
         }
-        drop((answers, service, gate));
+        drop(answers);
+        let free = service.shared.queries_running.available_permits();
+        assert!(free <= MAX_QUERIES - 2, "their threads still count");
+        drop((service, gate));
         // The last thread drops the machine, and `sender` with it.
         let mut others = 0;
         while timeout(QUERY_WAIT * 10, begun.recv())

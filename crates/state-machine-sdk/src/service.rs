@@ -82,7 +82,7 @@ pub(crate) struct ServiceState {
     /// Held by the one sync that runs.
     syncing: Mutex<()>,
     /// A permit for each thread that answers queries.
-    pub queries_running: Semaphore,
+    pub queries_running: Arc<Semaphore>,
     /// A permit for each query that runs or waits.
     pub queries_admitted: Arc<Semaphore>,
     history: Arc<std::sync::Mutex<History>>,
@@ -132,7 +132,7 @@ impl Service {
             failed: watch::Sender::new(None),
             unsynced: watch::Sender::new(Unsynced::Nothing),
             syncing: Mutex::new(()),
-            queries_running: Semaphore::new(MAX_QUERIES),
+            queries_running: Arc::new(Semaphore::new(MAX_QUERIES)),
             queries_admitted: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
         };
         let shared = Arc::new(shared);

@@ -521,3 +521,37 @@ fn chunks_that_were_tampered_with_are_never_taken_for_another_state() {
         "{taken} taken, {refused} refused"
     );
 }
+
+/// Its answers and snapshots are one byte too large. Nobody reads their zeros, so they take no memory.
+struct Huge;
+
+impl crate::StateMachine for Huge {
+    fn name(&self) -> &str {
+        "huge"
+    }
+
+    fn execute(&mut self, _: &crate::Entry, _: &[u8]) -> Outcome {
+        Outcome::ok("")
+    }
+
+    fn query(&self, _: &[u8]) -> Outcome {
+        Outcome::ok(vec![0; crate::limits::MAX_OUTCOME_BYTES + 1])
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        vec![0; crate::limits::MAX_VOLATILE_SNAPSHOT_BYTES as usize + 1]
+    }
+}
+
+/// The daemon would cut its log, and no node could start again.
+#[test]
+fn no_snapshot_is_written_that_is_too_large_to_be_read() {
+    let written = Volatile::new(Huge).export(&mut |_| Ok(()), &mut std::io::sink());
+    assert!(matches!(written, Err(crate::TransferError::Content(_))));
+}
+
+#[test]
+fn a_query_whose_answer_was_dropped_is_no_success() {
+    let (_, outcome) = query(&Volatile::new(Huge), b"all").unwrap();
+    assert!(matches!(outcome, Outcome::Rejected(why) if why.contains("was dropped")));
+}

@@ -122,6 +122,14 @@ impl<M: StateMachine> DurableStateMachine for Volatile<M> {
             work(&*memory)?;
             memory.machine.snapshot()
         };
+        // The daemon cuts its log behind a snapshot, so `import` must be able to read each one.
+        let length = bytes.len() as u64;
+        if length > MAX_VOLATILE_SNAPSHOT_BYTES {
+            return Err(TransferError::Content(format!(
+                "the snapshot has {length} bytes, and a machine in memory reads at most {MAX_VOLATILE_SNAPSHOT_BYTES}. It was not \
+                 written: make the state smaller"
+            )));
+        }
         Ok(out.write_all(&bytes)?)
     }
 
