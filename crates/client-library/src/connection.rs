@@ -148,7 +148,7 @@ impl Connections {
 /// The gRPC client of a node, with our message limits.
 pub(crate) fn service(channel: Channel) -> RaftClient<Channel> {
     RaftClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(wire::calls::REPLY_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 

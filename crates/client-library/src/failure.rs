@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::error::Elapsed;
 use tonic::{Code, Status};
+use wire::calls::REPLY_BYTES_MAX;
 use wire::raft::ErrorKind;
 use wire::status::{detail_of, is_surely_unwritten};
 
@@ -127,8 +128,11 @@ impl CallFailure {
             sentence = status.code().description().to_owned();
         }
         match status.code() {
-            // tonic refuses a message that is too large before the daemon sees it.
-            Code::OutOfRange => Self::of_kind(ErrorKind::TooLarge, sentence),
+            // tonic refuses a request that is too large before the daemon sees it. It has the same code for a reply that is too large,
+            // whose request was carried out. Only the limit in its sentence tells the two apart.
+            Code::OutOfRange if !sentence.ends_with(&format!(" {REPLY_BYTES_MAX} bytes")) => {
+                Self::of_kind(ErrorKind::TooLarge, sentence)
+            }
             // The server does not understand the call: it is another program, or a daemon that is too old.
             Code::Unimplemented | Code::InvalidArgument | Code::Unauthenticated => {
                 Self::NoRaftDaemon(sentence)

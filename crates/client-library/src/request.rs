@@ -17,7 +17,7 @@ use wire::raft::{
     TransferLeadershipReply, TransferLeadershipRequest,
 };
 
-/// The largest message in either direction, in bytes. It is larger than `MaxEntryBytes`, so that the daemon, which
+/// The largest message that a client sends, in bytes. It is larger than `MaxEntryBytes`, so that the daemon, which
 /// knows that limit, refuses an entry that is too large.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 

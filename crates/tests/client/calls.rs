@@ -686,3 +686,20 @@ async fn no_task_is_left_when_the_last_clone_is_dropped() {
     drop(client);
     until(|| metrics.num_alive_tasks() <= before).await;
 }
+
+#[tokio::test]
+async fn the_largest_answer_of_the_sdk_arrives_and_a_much_larger_one_leaves_doubt() {
+    // It is too large for the stream, so it gets a call of its own.
+    let entry = Bytes::from(vec![b'x'; 65 << 10]);
+    let (node, zeros) = (Fake::start().await, &*vec![0; 81 << 20].leak());
+    let mut client = client(&[&node], 120_000);
+    node.will(Step::Say(ResultKind::Ok, &zeros[..64 << 20]));
+    assert_eq!(
+        client.put_entry(entry.clone()).await.unwrap().data.len(),
+        64 << 20
+    );
+    node.will(Step::Say(ResultKind::Ok, zeros))
+        .will_refuse(ErrorKind::LogFull, "no retry");
+    let error = client.put_entry(entry).await.unwrap_err();
+    assert!(matches!(error, ClientError::OutcomeUnknown(_)), "{error}");
+}

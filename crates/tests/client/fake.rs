@@ -73,6 +73,8 @@ pub struct Node {
     pub streams: Mutex<usize>,
     /// How many more times the node answers Status; `None`: always.
     pub statuses_left: Mutex<Option<usize>>,
+    /// The answer to each step of a recovery that succeeds; `None`: there is nothing to recover.
+    pub survivor: Mutex<Option<RecoverReply>>,
 }
 
 /// A fake node on its own thread. Dropping it breaks its connections, as killing a process does.
@@ -97,7 +99,7 @@ impl Fake {
         let node = Arc::new(Node::default());
         let service = RaftServer::new(Service(node.clone()))
             .max_decoding_message_size(16 * 1024 * 1024)
-            .max_encoding_message_size(16 * 1024 * 1024);
+            .max_encoding_message_size(usize::MAX);
         let (stop, stopped) = oneshot::channel();
         let serve = async move {
             let (reporter, health) = tonic_health::server::health_reporter();
@@ -493,11 +495,16 @@ impl Raft for Service {
         }
     }
 
-    async fn recover(&self, _: Request<RecoverRequest>) -> Result<Response<RecoverReply>, Status> {
-        Err(refusal(
-            ErrorKind::NoRecovery,
-            "there is nothing to recover",
-        ))
+    async fn recover(
+        &self,
+        request: Request<RecoverRequest>,
+    ) -> Result<Response<RecoverReply>, Status> {
+        if request.get_ref().step() != RecoverStep::Look {
+            self.step(&self.0.steps).await?;
+        }
+        let survivor = self.0.survivor.lock().unwrap().clone();
+        let nothing = || refusal(ErrorKind::NoRecovery, "there is nothing to recover");
+        survivor.map(Response::new).ok_or_else(nothing)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchReply, Status>> + Send>>;

@@ -30,6 +30,9 @@ use crate::status::kind_status;
 /// Requests of one stream that are under way at the same time. When there are more, callers wait.
 pub const REQUESTS_MAX: usize = 1024;
 
+/// The largest reply that a client or a forwarding node reads. An outcome of the SDK has up to 64 MiB, and smaller ones may share its message.
+pub const REPLY_BYTES_MAX: usize = 80 << 20;
+
 /// A larger request is a call of its own, because it would delay those after it on the stream.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 

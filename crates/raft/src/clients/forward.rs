@@ -328,7 +328,7 @@ impl Forwarder {
         let connecting = shared.connect(Some(node), &addresses, CONNECT_DEADLINE);
         let channel = connecting.await?;
         let client = RaftClient::new(channel)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_decoding_message_size(wire::calls::REPLY_BYTES_MAX)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         Ok(Calls::new(client))
     }
