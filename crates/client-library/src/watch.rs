@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Status, Streaming};
 use wire::calls::Calls;
 use wire::raft::{ErrorKind, WatchReply, WatchRequest};
@@ -25,7 +25,7 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(2);
 /// is more, so that a cluster without a majority does not look like one that has nothing to tell.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// The timeout must last for at least so many streams in a row that deliver nothing, and end before [`SETTLED`]. Otherwise a quiet
+/// A stream that delivers nothing, and ends before [`SETTLED`], uses up at most the timeout divided by this number. Otherwise a quiet
 /// watch would have no time left to find another node when its node restarts.
 const QUIET_STREAMS: u32 = 4;
 
@@ -48,12 +48,16 @@ pub struct Watch<'a> {
     open: Option<OpenStream>,
     /// The node that served the watch last.
     last_node: Option<SocketAddr>,
-    /// Why that node no longer serves the watch.
+    /// The node that was asked last. The search goes on behind it, also if the caller has dropped [`Watch::next`] meanwhile.
+    last_asked: Option<SocketAddr>,
+    /// Why `last_node` no longer serves the watch.
     last_failure: Option<CallFailure>,
     /// When the search for a node ends. It is set when the search begins, and stays until a node delivers something.
     give_up_at: Option<Instant>,
     /// The pause before the next attempt; it grows when nodes accept the watch and end it without any change.
     reopen_pause: Duration,
+    /// When that pause ends.
+    reopen_at: Instant,
 }
 
 struct OpenStream {
@@ -72,9 +76,11 @@ impl Client {
             next_index: from,
             open: None,
             last_node: None,
+            last_asked: None,
             last_failure: None,
             give_up_at: None,
             reopen_pause: Duration::ZERO,
+            reopen_at: Instant::now(),
         }
     }
 }
@@ -82,7 +88,8 @@ impl Client {
 impl Watch<'_> {
     /// Waits for the next result of this watch: the changes of one log entry, or only the news that the log index has advanced.
     /// If there is no open stream, or the stream fails, opens one at some node, starting after the last index that was delivered.
-    /// It is safe to drop the returned future and call again.
+    /// No change is lost if you drop the returned future and call again. That breaks off an attempt to open the stream, so give each call
+    /// about a second. After an error, the next call has the whole timeout again.
     ///
     /// # Errors
     /// [`ClientError::Compacted`] when no node keeps the changes from the next index on; any other error when no node
@@ -91,7 +98,8 @@ impl Watch<'_> {
         loop {
             let Some(open) = &mut self.open else {
                 // Opens a stream. The node's first reply may have new changes already.
-                if let Some(first) = self.find_node().await? {
+                let found = self.find_node().await;
+                if let Some(first) = found.inspect_err(|_| self.reset_retries())? {
                     return Ok(first);
                 }
                 continue;
@@ -138,6 +146,7 @@ impl Watch<'_> {
                 let counted = self.client.options.timeout / QUIET_STREAMS;
                 *deadline += open.since.elapsed().saturating_sub(counted);
                 self.reopen_pause = (self.reopen_pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+                self.reopen_at = Instant::now() + self.reopen_pause;
             }
         }
         self.last_failure = Some(failure);
@@ -159,7 +168,7 @@ impl Watch<'_> {
         // Nodes may accept the watch and end it at once, again and again. So the deadline and `self.reopen_pause` carry over from the
         // previous call, until the watch has delivered something or has stayed open for a while.
         let deadline = *self.give_up_at.get_or_insert(new_deadline);
-        sleep(self.reopen_pause).await;
+        sleep_until(self.reopen_at).await;
         // If that deadline has passed already, reports why the last stream ended.
         if let (Some(failure), Some(address)) = (&self.last_failure, self.last_node)
             && Instant::now() >= deadline
@@ -198,12 +207,12 @@ impl Watch<'_> {
         }
     }
 
-    /// Resolves the endpoints; the list begins after the node that failed.
+    /// Resolves the endpoints; the list begins after the node that was asked last.
     async fn addresses(&self, deadline: Instant, round: &mut Round) -> Vec<SocketAddr> {
         let resolved = resolve(&self.client.options.endpoints, until(deadline)).await;
         round.unresolved = resolved.unresolved;
         let mut addresses = resolved.addresses;
-        if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_node) {
+        if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_asked) {
             addresses.rotate_left(last + 1);
         }
         addresses
@@ -218,6 +227,7 @@ impl Watch<'_> {
         deadline: Instant,
         candidates: usize,
     ) -> Result<Option<Changes>, CallFailure> {
+        self.last_asked = Some(address);
         let client = &mut *self.client;
         let request = WatchRequest {
             query: self.query.clone(),

@@ -291,3 +291,48 @@ async fn compacted_has_an_exit_code_of_its_own_and_ctrl_c_is_quiet() {
         (Some(0), &b""[..])
     );
 }
+
+/// As in a `select!` with a timer.
+#[tokio::test]
+async fn calls_that_are_dropped_get_past_a_silent_node() {
+    let (first, silent, third) = (
+        Fake::start().await,
+        Fake::start().await,
+        Fake::start().await,
+    );
+    first.will_tell(vec![
+        told(9, &[]),
+        Err(refusal(ErrorKind::WatchEnded, "it stops")),
+    ]);
+    for _ in 0..100 {
+        silent.will_tell(vec![]);
+        third.will_tell(vec![told(12, &["a"])]);
+    }
+    let mut client = client(&[&first, &silent, &third], 20_000);
+    let mut watch = client.watch("WATCH".into(), 0);
+    assert_eq!(next(&mut watch).await.unwrap(), changes(9, &[]));
+    for _ in 0..50 {
+        if let Ok(found) = tokio::time::timeout(Duration::from_millis(300), watch.next()).await {
+            return assert_eq!(found.unwrap(), changes(12, &["a"]));
+        }
+    }
+    panic!("the third node was never asked");
+}
+
+#[tokio::test]
+async fn after_an_error_the_next_call_searches_anew() {
+    let node = Fake::start().await;
+    node.will_tell(vec![
+        told(9, &[]),
+        Err(refusal(ErrorKind::WatchEnded, "it stops")),
+    ]);
+    for _ in 0..100 {
+        node.will_tell(vec![]);
+    }
+    let mut client = client(&[&node], 2000);
+    let mut watch = client.watch("WATCH".into(), 0);
+    assert_eq!(next(&mut watch).await.unwrap(), changes(9, &[]));
+    next(&mut watch).await.unwrap_err();
+    *node.node.watches.lock().unwrap() = vec![vec![told(12, &["a"])]; 10].into();
+    assert_eq!(next(&mut watch).await.unwrap(), changes(12, &["a"]));
+}
