@@ -18,7 +18,7 @@ use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
-use wire::raft::{NodeReference, RecoverReply, RecoverRequest, RecoverStep};
+use wire::raft::{ErrorKind, NodeReference, RecoverReply, RecoverRequest, RecoverStep};
 
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable};
@@ -159,8 +159,17 @@ impl NodeLog {
         let Some(address) = self.address else {
             return Ok(None);
         };
-        let reply = ask(credentials, address, request).await;
-        reply.map(Some).map_err(|it| it.into_error(address))
+        let is_change = request.step() != RecoverStep::Look;
+        match ask(credentials, address, request).await {
+            Err(failure) if is_change && leaves_doubt(&failure) => {
+                let (name, reason) = (self.name(), failure.reason());
+                Err(ClientError::OutcomeUnknown(format!(
+                    "{name} at {address} has not confirmed a step of the recovery ({reason}). Begin no recovery elsewhere. When \
+                     that node answers, `raft-client status` shows how far it is, and the same command goes on from there"
+                )))
+            }
+            reply => reply.map(Some).map_err(|it| it.into_error(address)),
+        }
     }
 
     fn name(&self) -> String {
@@ -169,6 +178,14 @@ impl NodeLog {
             .as_ref()
             .map(display_name)
             .unwrap_or_default()
+    }
+}
+
+/// Whether a node may have taken the step of a recovery that has failed in this way.
+fn leaves_doubt(failure: &CallFailure) -> bool {
+    match failure.refusal() {
+        Some(refusal) => refusal.kind == ErrorKind::OutcomeUnknown,
+        None => failure.may_have_executed(),
     }
 }
 

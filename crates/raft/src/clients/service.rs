@@ -1119,7 +1119,7 @@ impl Raft for ClientService {
         let request = request.into_inner();
         let step = request.step();
         let answered = async {
-            let answer = recovery::answer(&self.shared, &self.snapshots, request);
+            let answer = recovery::answer(self.shared.clone(), self.snapshots.clone(), request);
             self.answered(answer.await)
         };
         if matches!(step, RecoverStep::Look | RecoverStep::Unspecified) {

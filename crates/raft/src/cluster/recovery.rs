@@ -260,8 +260,20 @@ fn describe_promise(shared: &DaemonState, recovery: &Recovery) -> String {
 /// - `Begin`: on the source, begin the new cluster.
 /// - `Withdraw`: take the promise back, unless the new cluster may exist.
 ///
-/// A step that is repeated changes nothing. After an error nothing was changed.
+/// A step that is repeated changes nothing. After an error other than `OutcomeUnknown` nothing was changed.
 pub async fn answer(
+    shared: Arc<DaemonState>,
+    snapshots: Snapshots,
+    request: pb::RecoverRequest,
+) -> Result<pb::RecoverReply, CallError> {
+    // A task goes on when the caller hangs up. Otherwise a step could be only on the disk, and take effect at some later start.
+    let step = async move { check_and_execute(&shared, &snapshots, request).await };
+    let answer = wire::task::spawn(step).await;
+    answer.map_err(|_| stopping_after_step())?
+}
+
+/// The work of [`answer`]. It must run to its end.
+async fn check_and_execute(
     shared: &Arc<DaemonState>,
     snapshots: &Snapshots,
     request: pb::RecoverRequest,
@@ -292,7 +304,8 @@ pub async fn answer(
         return Err((ErrorKind::NoRecovery, describe_promise(shared, promised)));
     }
     execute_step(shared, snapshots, &request, asked, promised).await?;
-    describe(shared, cluster_id).await
+    let reply = describe(shared, cluster_id).await;
+    reply.map_err(|_| stopping_after_step())
 }
 
 /// Executes one step of a recovery, which replaces a cluster that has lost its majority by a new one, begun from the log of the node
@@ -311,7 +324,7 @@ async fn execute_step(
             refuse_if_led(shared).await?;
             store(shared, Some(asked)).await?;
             let told = shared.tell_core(Input::StandAside(true)).await;
-            told.ok_or_else(stopping)?;
+            told.ok_or_else(stopping_after_step)?;
         }
         (RecoverStep::Begin, Some(promised)) if promised.source == shared.id => {
             begin(shared, snapshots, promised, asked.note).await?;
@@ -332,7 +345,7 @@ async fn execute_step(
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
             store(shared, withdrawn).await?;
             let told = shared.tell_core(Input::StandAside(false)).await;
-            told.ok_or_else(stopping)?;
+            told.ok_or_else(stopping_after_step)?;
         }
         // A repeated `Promise` or `Withdraw`.
         _ => {}
@@ -482,6 +495,11 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
 
 fn stopping() -> CallError {
     (ErrorKind::NoRecovery, "this daemon is stopping".to_owned())
+}
+
+fn stopping_after_step() -> CallError {
+    let sentence = "this daemon is stopping, and may go on with the step at its next start";
+    (ErrorKind::OutcomeUnknown, sentence.to_owned())
 }
 
 /// Describes this node to `raft-client recover`. That command replaces a cluster that has lost its majority, and starts the new one
