@@ -223,7 +223,9 @@ impl Comparison {
             StateComparison::Torn {
                 other,
                 is_final: true,
-            } if is_in_doubt && quarantine::is_only_voter(&self.shared) => {
+            } if is_in_doubt
+                && quarantine::is_only_voter(self.shared.id, &self.shared.core().latest) =>
+            {
                 self.found_wrong_in = Some(generation);
                 let name = self.shared.name_of(other);
                 self.quarantine(&name, other, after, index).await;

@@ -50,7 +50,7 @@ pub async fn begin(
     let mut sentence = format!(
         "{STATE_DIFFERS}: it differs from {difference}. It answers no clients until {remedy}"
     );
-    if is_only_voter(shared) {
+    if is_only_voter(shared.id, &shared.core().latest) {
         sentence += ". It is the only voter. If the difference stays, find out whose state is wrong, and take that node out with \
                      `raft-client leave`. If this node is then alone, restart it";
     }
@@ -82,15 +82,15 @@ pub fn end(shared: &DaemonState, index: Index) {
 /// learners count, too. They are probably the voters that have found its state wrong, and have stopped since.
 pub fn judges(shared: &DaemonState) -> Arc<Configuration> {
     let mut latest = shared.core().latest;
-    if is_only_voter(shared) {
+    if is_only_voter(shared.id, &latest) {
         let all = Arc::make_mut(&mut latest);
         all.voters.append(&mut all.learners);
     }
     latest
 }
 
-pub fn is_only_voter(shared: &DaemonState) -> bool {
-    shared.core().latest.all_voters() == [shared.id].into()
+pub fn is_only_voter(node: NodeId, configuration: &Configuration) -> bool {
+    configuration.all_voters() == [node].into()
 }
 
 fn path(shared: &DaemonState) -> PathBuf {
