@@ -43,10 +43,16 @@ fn run(command_line: &CommandLine) -> Result<Output, ClientError> {
 fn print(output: Output) -> Result<ExitCode, ClientError> {
     let _ = io::stderr().write_all(&output.stderr);
     let mut out = io::stdout();
+    let done = match output.code {
+        raft_client::exit_codes::ExitCode::Ok => {
+            ". The command itself has succeeded: if it changes something, do not repeat it"
+        }
+        _ => "",
+    };
     match out.write_all(&output.stdout).and_then(|()| out.flush()) {
         Ok(()) => Ok(output.code.into()),
         Err(error) => Err(ClientError::Io(format!(
-            "standard output cannot be written: {error}"
+            "standard output cannot be written: {error}{done}"
         ))),
     }
 }
