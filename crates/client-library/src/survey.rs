@@ -343,7 +343,21 @@ impl Client {
     /// # Errors
     /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
     pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
-        let deadline = self.deadline();
+        self.wait_for_standing(&["voter"]).await
+    }
+
+    /// Like [`Client::wait_for_votes`], but an endpoint may also be a *spare*: a learner that has caught up, while the cluster has at
+    /// least three voters, and all of them answer the leader and have caught up. Only the leader can confirm that.
+    ///
+    /// # Errors
+    /// As [`Client::wait_for_votes`].
+    pub async fn wait_for_votes_or_spares(&mut self) -> Result<(), ClientError> {
+        self.wait_for_standing(&["voter", "learner"]).await
+    }
+
+    /// Waits until every endpoint serves, has one of the `wanted` standings, and has caught up.
+    async fn wait_for_standing(&mut self, wanted: &[&str]) -> Result<(), ClientError> {
+        let (begun, deadline) = (Instant::now(), self.deadline());
         // These keep their values from poll to poll. The first lag check that reaches the leader sets `goal_index`.
         let (mut goal_index, mut lag_sentence, mut why_waiting) = (None, None, None);
         // Since when all endpoints have served and voted.
@@ -354,13 +368,15 @@ impl Client {
             let error = match self.survey(1, deadline).await {
                 Ok(found) => {
                     // First condition: every endpoint serves and votes. Only then the second one is checked: none of them lags.
-                    why_waiting = found.without_vote();
+                    why_waiting = found.without_standing(wanted);
                     if why_waiting.is_none() {
-                        let lag_check = self.lagging_endpoint(&found, &mut goal_index, deadline);
+                        let lag_check =
+                            self.lagging_node(&found, &mut goal_index, begun.elapsed(), deadline);
                         // If the leader does not answer now, what it said before still counts.
                         lag_sentence = lag_check.await.unwrap_or(lag_sentence);
                         why_waiting.clone_from(&lag_sentence);
-                        if goal_index.is_none() && voting_since.elapsed() < patience {
+                        let needs_leader = found.has_spare() || voting_since.elapsed() < patience;
+                        if goal_index.is_none() && needs_leader {
                             why_waiting =
                                 Some("the leader has not said who has caught up".to_owned());
                         }
@@ -387,13 +403,15 @@ impl Client {
     }
 
     /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `goal_index`, as happens with
-    /// a full disk. The first call sets `goal_index` to the leader's commit index, so that the goal does not move.
+    /// a full disk. The first call sets `goal_index` to the leader's commit index, so that the goal does not move. If one of them is a
+    /// spare, all voters are checked too: the leader must have heard each within the time that this client has `waited`.
     ///
     /// Returns `Some(Some(sentence))` about the first such node, `Some(None)` if there is none, and `None` if no leader answered.
-    async fn lagging_endpoint(
+    async fn lagging_node(
         &mut self,
         endpoints: &Answers,
         goal_index: &mut Option<u64>,
+        waited: Duration,
         deadline: Instant,
     ) -> Option<Option<String>> {
         // The leader may be none of the endpoints, so all known nodes are asked for their status.
@@ -409,7 +427,8 @@ impl Client {
             let name = display_name(node);
             lags.then(|| format!("{name} at {address} has stored {stored} of {goal_index} entries"))
         });
-        Some(lagging)
+        let missing = missing_voter(leader, goal_index, waited);
+        Some(lagging.or(missing.filter(|_| endpoints.has_spare())))
     }
 
     /// A survey that prepares a request. While no node answers, it tries again for as long as the request itself would.
@@ -561,17 +580,22 @@ impl Answers {
         known
     }
 
-    /// Which endpoint does not vote yet, or gave no answer.
-    fn without_vote(&self) -> Option<String> {
+    /// Whether one of the endpoints, which all serve, has no vote.
+    fn has_spare(&self) -> bool {
+        self.without_standing(&["voter"]).is_some()
+    }
+
+    /// Which endpoint gave no answer, does not serve, or has none of the `wanted` standings.
+    fn without_standing(&self, wanted: &[&str]) -> Option<String> {
         let unanswered = self.unanswered.keys();
         let unanswered = unanswered.map(|address| format!("{address} does not answer"));
         let unresolved = self.unresolved.iter();
         let unresolved = unresolved.map(|endpoint| format!("there is no node at {endpoint}"));
         let answers = self.answers.iter().filter_map(|(address, answer)| {
             let node = answer.node.as_ref()?;
-            let votes =
-                status_in(Some(answer), &node.node_id).is_some_and(|it| it.standing == "voter");
-            let is_done = votes && !answer.joint && answer.not_serving.is_empty();
+            let own = status_in(Some(answer), &node.node_id);
+            let is_wanted = own.is_some_and(|it| wanted.contains(&&*it.standing));
+            let is_done = is_wanted && !answer.joint && answer.not_serving.is_empty();
             (!is_done).then(|| format!("{} at {address} does not vote yet", display_name(node)))
         });
         unanswered.chain(unresolved).chain(answers).next()
@@ -603,6 +627,25 @@ impl Answers {
             .filter(|(_, failure)| refuses(failure));
         refused.map(|(address, _)| *address).collect()
     }
+}
+
+/// Why the voters in the status of the `leader` may not survive a further loss: they are too few, or one has not stored `goal_index`,
+/// or was not heard within the time `recently`.
+fn missing_voter(leader: &StatusReply, goal_index: u64, recently: Duration) -> Option<String> {
+    let mut voters = leader.nodes.iter().filter(|it| it.standing == "voter");
+    if leader.joint || voters.clone().count() < 3 {
+        return Some("the voters are changing, or are fewer than three".to_owned());
+    }
+    let leader_id = leader.node.as_ref().map(|node| &node.node_id);
+    voters.find_map(|it| {
+        let node = it
+            .node
+            .as_ref()
+            .filter(|node| Some(&node.node_id) != leader_id)?;
+        let is_heard = !it.is_unheard && Duration::from_millis(it.contact_ms_ago) < recently;
+        let is_missing = !is_heard || it.match_index < goal_index;
+        is_missing.then(|| format!("the voter {} is silent, or behind", display_name(node)))
+    })
 }
 
 /// The addresses of nodes that others named and that have not answered under any address.

@@ -879,3 +879,85 @@ async fn the_last_line_of_status_says_how_the_cluster_is_and_a_flag_makes_it_the
     );
     assert!(!text.contains('\u{1b}'), "{text}");
 }
+
+/// With four nodes, or more than five, a node that restarts may never vote again.
+#[tokio::test]
+async fn a_spare_counts_when_it_has_caught_up_and_no_voter_is_missing() {
+    let (leader, spare, _) = three_nodes().await;
+    for fake in [&leader, &spare] {
+        let nodes = &mut fake.node.status.lock().unwrap().nodes;
+        nodes.push(nodes[2].clone());
+        nodes[3].node = Some(fake::reference("dora", nobody()));
+        for (node, standing) in nodes.iter_mut().zip(["voter", "learner", "voter", "voter"]) {
+            (node.standing, node.match_index) = (standing.to_owned(), 12);
+        }
+    }
+    let or_spare = |timeout| ["--timeout", timeout, "health", "--votes", "--or-spare"];
+    let ran = spare.run(&or_spare("60s")).await;
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    let ran = spare.run(&["--timeout", "2s", "health", "--votes"]).await;
+    ran.assert_says("does not vote yet");
+    let well = leader.node.status.lock().unwrap().clone();
+    let troubles: [fn(&mut StatusReply); 4] = [
+        |it| it.nodes[1].match_index = 4,
+        |it| it.nodes[2].match_index = 4,
+        |it| it.nodes[2].contact_ms_ago = 60_000,
+        |it| it.nodes[2].standing = "learner".to_owned(),
+    ];
+    for (number, trouble) in troubles.iter().enumerate() {
+        let mut status = well.clone();
+        trouble(&mut status);
+        *leader.node.status.lock().unwrap() = status;
+        assert_eq!(spare.run(&or_spare("2s")).await.code, 16, "{number}");
+    }
+    drop(leader);
+    assert_eq!(spare.run(&or_spare("2s")).await.code, 16, "no leader");
+}
+
+/// An operator who believed that nothing has happened could begin a second cluster elsewhere.
+#[tokio::test]
+async fn a_step_of_a_recovery_without_an_answer_leaves_doubt() {
+    let node = Fake::start().await;
+    let own = node.reference("anna");
+    let id = wire::id_from_bytes("node_id", &own.node_id).unwrap();
+    let voters = [id, 2, 3].map(raft_core::NodeId).into();
+    let mut configuration = bytes::BytesMut::new();
+    raft_core::Configuration {
+        voters,
+        ..Default::default()
+    }
+    .encode(&mut configuration);
+    *node.node.survivor.lock().unwrap() = Some(wire::raft::RecoverReply {
+        node: Some(own),
+        cluster_id: fake::CLUSTER.to_vec().into(),
+        ends: Some(wire::raft::Position { index: 9, term: 1 }),
+        configuration: configuration.into(),
+        ..Default::default()
+    });
+    for (failure, code) in [
+        (refusal(ErrorKind::NoRecovery, "it has a leader"), 24),
+        (refusal(ErrorKind::StateMachineDown, "it hangs"), 12),
+        (tonic::Status::unavailable("the connection broke"), 9),
+        (refusal(ErrorKind::OutcomeUnknown, "it stops"), 9),
+    ] {
+        for has_promised in [false, true] {
+            if has_promised {
+                node.will(Step::Say(ResultKind::Ok, b""));
+            }
+            node.will(Step::Refuse(failure.clone()));
+            let ran = node.run(&["recover", "--yes"]).await;
+            assert_eq!(ran.code, code, "{}", ran.stderr);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_result_that_cannot_be_printed_is_not_taken_for_a_failed_command() {
+    let node = Fake::start().await;
+    let mut put = raft_client(&node.address.to_string());
+    put.args(["PUT", "k", "v"]).stderr(Stdio::piped());
+    put.stdout(std::fs::File::create("/dev/full").unwrap());
+    let ran = put.spawn().unwrap().wait_with_output().await.unwrap();
+    assert_eq!(ran.status.code(), Some(17));
+    assert!(String::from_utf8_lossy(&ran.stderr).contains("The command itself has succeeded"));
+}
