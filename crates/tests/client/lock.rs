@@ -198,16 +198,27 @@ async fn a_once_in_that_is_shorter_than_the_lock_gets_a_warning() {
     }
 }
 
-#[tokio::test]
-async fn under_nohup_the_command_and_all_processes_above_it_ignore_a_closed_terminal() {
+/// Runs a script under a lock, with a client that `nohup` has started.
+async fn under_nohup(script: &str) -> std::process::Output {
     let node = store().await;
-    // The command, the two guards, and the client.
-    let script = "pid=$$; for _ in 1 2 3 4; do grep SigIgn /proc/$pid/status; read -r _ _ _ pid _ </proc/$pid/stat; done";
     let mut nohup = tokio::process::Command::new("nohup");
     nohup.env("RAFT_ENDPOINTS", node.address.to_string());
     nohup.arg(tests::program("raft-client"));
     nohup.args(["lock", "job", "--", "sh", "-c", script]);
-    let printed = String::from_utf8(nohup.output().await.unwrap().stdout).unwrap();
+    nohup.output().await.unwrap()
+}
+
+#[tokio::test]
+async fn under_nohup_a_command_that_dies_of_sighup_has_not_succeeded() {
+    let ran = under_nohup("exec env --default-signal=HUP sh -c 'kill -HUP $$'").await;
+    assert_eq!(ran.status.code(), Some(129), "{ran:?}");
+}
+
+#[tokio::test]
+async fn under_nohup_the_command_and_all_processes_above_it_ignore_a_closed_terminal() {
+    // The command, the two guards, and the client.
+    let script = "pid=$$; for _ in 1 2 3 4; do grep SigIgn /proc/$pid/status; read -r _ _ _ pid _ </proc/$pid/stat; done";
+    let printed = String::from_utf8(under_nohup(script).await.stdout).unwrap();
     // SIGHUP has the lowest bit.
     let ignores = |line: &str| u64::from_str_radix(&line["SigIgn:\t".len()..], 16).unwrap() & 1;
     assert_eq!(Vec::from_iter(printed.lines().map(ignores)), [1; 4]);
