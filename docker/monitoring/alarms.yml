@@ -27,6 +27,23 @@ groups:
           summary: The log or the disk of the leader, {{ $labels.instance }}, is full. Writes are refused, or soon will be.
           description: Free some space on the disk. If the log is full, let your program take snapshots, or raise MaxLogBytes.
 
+      # The file store refuses files long before the log lacks room. Its figures can be a minute old.
+      - alert: LeekyUploadsRefused
+        expr: max by (cluster) (defish_uploads_refused) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The file store {{ $labels.cluster }} refuses new files, because too few nodes answer and have room.
+          description: Start the missing nodes, delete files, or add a node. `defish status` says which of these helps.
+
+      - alert: LeekyFilesDamaged
+        expr: max by (cluster) (defish_damaged_parts) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Some files in the file store {{ $labels.cluster }} have no good copy left.
+          description: Keep all disks, and delete nothing. `defish ls --damaged` names the files, and `defish status` says what to do.
+
       - alert: LeekyDaemonDown
         expr: up{job=~"leeky-(raft|member|defish)"} == 0
         for: 3m

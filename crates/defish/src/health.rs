@@ -28,6 +28,10 @@ const UNWRITABLE: &str =
 const ONE_HOLDER: &str = "some files have only one holder. If the number of copies that are short does not fall for two hours, that \
     copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
 
+/// The warning while the index counts on copies of a store that is off the list. All nodes may answer, and look well.
+const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node until \
+    this warning ends";
+
 /// The warning about a store that is [`Store::failing`].
 const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
@@ -140,6 +144,12 @@ impl Health {
         if index.damaged > 0 {
             warnings.push(DAMAGED.to_owned());
         }
+        // If a part may have no good copy, the warnings above say more than those about repairs.
+        let is_repairable = !may_be_unreadable && index.damaged == 0;
+        let is_unlisted = |id: &u64| stores.iter().all(|it| it.id != *id);
+        if is_repairable && absent.keys().any(is_unlisted) {
+            warnings.push(REPLACED.to_owned());
+        }
         // In a cluster that is meant to have a single node, one copy is all there should be.
         let is_single_node = index.alone && stores.len() == 1;
         let needed = if is_single_node { 1 } else { LEAST_COPIES };
@@ -158,8 +168,7 @@ impl Health {
                 warnings.push(ONE_HOLDER.to_owned());
             }
         }
-        // Failures matter only while a copy is short. If a part has no good copy, another warning gives the reason for them.
-        let is_repairable = !may_be_unreadable && index.damaged == 0;
+        // Failures matter only while a copy is short.
         let has_failures = |it: &&&Store| it.failing && copies_short > 0 && is_repairable;
         let failing = Vec::from_iter(trusted_reports.iter().filter(has_failures));
         warnings.extend(failing.iter().map(|it| format!("{} {FAILING}", it.node)));
@@ -197,6 +206,7 @@ impl Health {
         let fullest = self.stores.iter().map(|it| it.disk_percent).max();
         // `look` has the warnings for the operator.
         let advice = self.look.len() as u64;
+        let refused = u64::from(self.look.iter().any(|it| it == UNWRITABLE));
         // Name, help text and value of each gauge.
         let gauges = [
             ("files", "Files", self.files),
@@ -207,6 +217,7 @@ impl Health {
             ("stores", "Nodes with files", self.stores.len() as u64),
             ("stores_away", "Those that are away", away.count() as u64),
             ("disk_percent", "The fullest disk", fullest.unwrap_or(0)),
+            ("uploads_refused", "1 if too few nodes take files", refused),
             ("look", "What defish status tells a person to do", advice),
         ];
         // It is left out while a person must help.
@@ -469,8 +480,12 @@ mod tests {
         let (index, mut stores) = five(&[1, 2]);
         for (full, is_refused) in [(2, false), (3, true)] {
             stores[full].free = 10;
-            let look = Health::at(0, &index, &stores).look;
-            assert_eq!(look.contains(&UNWRITABLE.to_owned()), is_refused);
+            let health = Health::at(0, &index, &stores);
+            assert_eq!(health.look.contains(&UNWRITABLE.to_owned()), is_refused);
+            assert_eq!(
+                health.metrics().contains("\ndefish_uploads_refused 1\n"),
+                is_refused
+            );
         }
     }
 
@@ -525,7 +540,8 @@ mod tests {
     fn the_copies_of_a_disk_that_was_emptied_are_short() {
         let stores = [store(2, &[], 0), store(3, &[], 0), store(4, &[], 0)];
         let health = Health::at(20, &index(&[(1, 7), (2, 7), (3, 7)]), &stores);
-        assert_eq!((health.copies_short, health.look.len()), (7, 0));
+        assert_eq!((health.copies_short, health.look.len()), (7, 1));
+        assert!(health.look[0].contains("no other node"), "{health:?}");
     }
 
     #[test]

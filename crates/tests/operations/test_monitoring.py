@@ -327,3 +327,19 @@ def test_a_file_that_lacks_a_copy(cluster):
     advice = copy.copy(well.scrape)
     advice.update({series: value for series, value in short.items() if series[0] == "defish_look"})
     expect_alarms([well, Phase(5 * MINUTE - STEP_SECONDS, advice)], "LeekyFileStoreHasAdvice")
+
+
+def test_a_file_store_that_has_only_one_node_left(cluster):
+    well = cluster.up("--serve", "defish")
+    cluster.run("stop", 3)
+    cluster.run("stop", 2)
+    alone = cluster.when_settled("no uploads", lambda it: it.all("defish_uploads_refused") == [1])
+    expect_alarms([well, Phase(2 * MINUTE + 2 * STEP_SECONDS, alone)], "LeekyUploadsRefused")
+
+
+def test_a_file_without_a_good_copy(cluster):
+    """Real nodes need minutes to find that out, so this changes the value that they serve."""
+    well = cluster.up("--serve", "defish")
+    damaged = copy.copy(well.scrape)
+    damaged.update({series: 1 for series in damaged if series[0] == "defish_damaged_parts"})
+    expect_alarms([well, Phase(3 * MINUTE, damaged)], "LeekyFilesDamaged")
