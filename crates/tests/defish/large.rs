@@ -106,9 +106,10 @@ fn an_upload_that_fails_leaves_nothing() {
     kill_process(Pid::from_child(&put), Signal::INT).unwrap();
     let interrupted = put.wait_with_output().unwrap();
     assert_eq!(
-        (interrupted.status.code(), open_uploads(&files)),
-        (Some(1), 0)
+        (interrupted.status.signal(), open_uploads(&files)),
+        (Some(Signal::INT.as_raw()), 0)
     );
+    assert!(String::from_utf8_lossy(&interrupted.stderr).contains("nothing was stored"));
 
     files.says(1, &["get", "photos/cat", &back]);
     assert!(std::fs::read(&back).unwrap() == bytes(PART + 1));

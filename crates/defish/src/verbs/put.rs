@@ -84,19 +84,26 @@ impl Put {
         let begun = read_xml(begun).await;
         let id = element(&begun, "UploadId").context("no upload has begun: try again")?;
         let upload = format!("uploadId={id}");
-        let error = tokio::select! {
+        let (error, signal) = tokio::select! {
             sent = self.send_parts(s3, &path, &upload, source) => match sent {
                 Ok(()) => return Ok(()),
-                Err(error) => error,
+                Err(error) => (error, None),
             },
-            _ = interruption => anyhow!("interrupted"),
+            signal = interruption => (anyhow!("interrupted"), signal?),
         };
         // This changes nothing if the upload has become a file after all.
         let aborted = timeout(ABORT_DEADLINE, s3.ask(Method::DELETE, &path, &upload)).await;
-        Err(error.context(match aborted {
+        let error = error.context(match aborted {
             Ok(Ok(it)) if it.status().is_success() => "nothing was stored",
             _ => "the upload failed: `defish ls` says whether the file is there. Parts that are left end in seven days",
-        }))
+        });
+        // The signal still ends the process: only then does Ctrl-C stop the script that has called it.
+        if let Some(signal) = signal {
+            output::complain(format_args!("{error:#}"));
+            output::flush();
+            signal_hook::low_level::emulate_default_handler(signal)?;
+        }
+        Err(error)
     }
 
     /// Sends the present part of `source` and all that follow it, and then makes a file of them. `upload` is the parameter that
