@@ -60,6 +60,9 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
             say(format!("{file} came in parts, up to part {last}. {doubt}"));
         }
     }
+    if out.is_dir() {
+        sync_names(out)?;
+    }
     let note = "Files of up to 1 KiB are in the log, and not on the disks";
     let written = files_counted(written);
     say(format!("rescued to {}: {written}. {note}", out.display()));
@@ -104,12 +107,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
             }
         }
     }
-    // The bytes are synced. This syncs the names of the new files and folders.
-    match sync_whole_disk(&File::open(out)?) {
-        // Some network file systems have no `fsync` for folders.
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-        synced => synced.context("the saved copies may not be on the disk")?,
-    }
+    sync_names(out)?;
     // This is no error: in a cluster of more than three nodes, some have no copy of a file.
     for prefix in not_found {
         let hint = "no copy with such a name was saved. If all nodes say so, check the spelling";
@@ -122,6 +120,15 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
     let advice = "not all copies were saved: do not delete the files. Remove the cause, and save them to a new folder. If it is a bad sector, copy that file with `ddrescue`";
     anyhow::ensure!(failed == 0, advice);
     Ok(())
+}
+
+/// Syncs the names of the new files and folders in `out`, whose bytes are synced already. The user may wipe the old disks next.
+fn sync_names(out: &Path) -> Result<()> {
+    match File::open(out).and_then(|folder| sync_whole_disk(&folder)) {
+        // Some network file systems have no `fsync` for folders.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        synced => synced.context("the new files may not be on the disk: keep the old disks"),
+    }
 }
 
 /// Prints a line. The rescue goes on if nobody reads it.
