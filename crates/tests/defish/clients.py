@@ -321,6 +321,10 @@ def uploads():
     refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumSHA256="A" * 43 + "=")
     one.complete_multipart_upload(**whole, ChecksumSHA256=sum_of_sums)
     # No checksum of all bytes can be computed from this part, so none is taken for right.
+    begun = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="crc64nvme")
+    assert begun["ChecksumType"] == "FULL_OBJECT"
+    one.abort_multipart_upload(Bucket="one", Key="half", UploadId=begun["UploadId"])
+    assert send("POST", "/one/half?uploads=", {"x-amz-checksum-type": "FULL-OBJECT"}) == 501
     begun = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
     whole["UploadId"] = upload["UploadId"] = begun["UploadId"]
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")

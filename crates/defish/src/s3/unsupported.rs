@@ -126,7 +126,8 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
         "x-amz-tagging" => value.is_empty(),
         "x-amz-bucket-object-lock-enabled" => value == "false",
         "x-amz-checksum-algorithm" | "x-amz-trailer" => is_checksum(&value),
-        "x-amz-checksum-mode" | "x-amz-checksum-type" => true,
+        "x-amz-checksum-type" => ["", "composite", "full_object"].contains(&&*value),
+        "x-amz-checksum-mode" => true,
         _ if header.starts_with(CHECKSUM_PREFIX) => is_checksum(header),
         _ => !HEADER_PREFIXES.iter().any(|it| header.starts_with(it)),
     }

@@ -27,7 +27,7 @@ impl Node {
         let mut file = File::default();
         let algorithm = request.header("x-amz-checksum-algorithm");
         // S3's defaults: CRC64NVME exists only as `FULL_OBJECT`.
-        let default_type = algorithm.as_deref().map(|it| match it {
+        let default_type = algorithm.as_ref().map(|it| match &*it.to_uppercase() {
             "CRC64NVME" => "FULL_OBJECT".to_owned(),
             _ => "COMPOSITE".to_owned(),
         });
