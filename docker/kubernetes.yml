@@ -32,8 +32,8 @@ spec:
   template:
     metadata: {labels: {app: leeky-raft}}
     spec:
-      # Longer than init.sh gives raft (25 s) and the others (3 s).
-      terminationGracePeriodSeconds: 30
+      # Longer than preStop (5 s), and what init.sh gives raft (25 s) and the others (3 s).
+      terminationGracePeriodSeconds: 35
       # Kubernetes would set variables that begin with LEEKY_, as those of the configuration do.
       enableServiceLinks: false
       automountServiceAccountToken: false
@@ -59,10 +59,14 @@ spec:
             - {name: INTRODUCER, value: "1"}
             - {name: LEEKY_INTRODUCERS, value: "leeky-raft-0.leeky-raft-nodes,leeky-raft-nodes"}
             - {name: LEEKY_ADVERTISE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            # The name of the Service for clients. In a secure cluster, the certificate for S3 must have it.
+            - {name: LEEKY_HTTP_HOSTS, value: leeky-raft}
             # The cluster is open. Only the NetworkPolicy below keeps other pods out.
             - {name: LEEKY_INSECURE, value: "true"}
             # The top of a volume belongs to root. In a folder of its own, the node can keep its data to itself.
             - {name: LEEKY_DATA_DIR, value: /data/node}
+          # The Service needs a moment until it sends no new clients to a pod that ends.
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
           # A node may take ten minutes to read its log.
           startupProbe:
             httpGet: {path: /livez, port: 6003}
