@@ -36,7 +36,7 @@ impl Node {
     /// # Errors
     /// The index refuses this store's reports, or the disk fails. The process must restart then. It never returns `Ok`.
     pub async fn run_keeper(&self, started: Started, pace: Pace) -> Result<()> {
-        let (begun, disk) = (Instant::now(), &self.own.disk);
+        let (begun, disk) = (Instant::now(), &self.disk);
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
         let (mut done, mut reachable) = (Done::Nothing, Vec::new());
         loop {
@@ -90,14 +90,14 @@ impl Node {
         let answers = asked.map(|it| async { self.is_there(it).await.then(|| it.clone()) });
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
-        anyhow::ensure!(!self.own.disk.probe.hangs(), "the disk hangs");
+        anyhow::ensure!(!self.disk.probe.hangs(), "the disk hangs");
         Ok(Around {
             index: self.index.query_stale(Question::Status(())).await?,
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
-            disk: self.own.disk.run(Disk::room_to_report).await?,
-            arrived: self.own.disk.take_arrived(),
-            has_new_damage: self.own.disk.take_new_damage(),
+            disk: self.disk.run(Disk::room_to_report).await?,
+            arrived: self.disk.take_arrived(),
+            has_new_damage: self.disk.take_new_damage(),
         })
     }
 
@@ -143,7 +143,7 @@ impl Node {
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
-            Job::Aside(id, part) => match (self.own.disk.run(move |it| it.label(id)).await, part) {
+            Job::Aside(id, part) => match (self.disk.run(move |it| it.label(id)).await, part) {
                 (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => true,
                 // It may be the last copy of a file, and the disk may answer next time.
                 (Err(error), Some(_)) if error.kind() != ErrorKind::InvalidData => false,
@@ -154,7 +154,7 @@ impl Node {
 
     /// Changes a part on this store's disk, and returns whether that has succeeded.
     async fn on_disk(&self, change: fn(&Disk, u64) -> io::Result<()>, id: u64) -> bool {
-        let changed = self.own.disk.run(move |disk| change(disk, id));
+        let changed = self.disk.run(move |disk| change(disk, id));
         changed.await.is_ok()
     }
 
@@ -180,7 +180,7 @@ impl Node {
         // If a block cannot be read, the stream ends without the label, and `store` discards the incomplete part.
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
         // No deadline: if the disk takes nothing, the keeper's reports end, and `defish status` warns of that.
-        let (disk, pieces) = (&self.own.disk, pieces.map(anyhow::Ok));
+        let (disk, pieces) = (&self.disk, pieces.map(anyhow::Ok));
         let storing = disk.store(id, part.size, pieces, Duration::MAX);
         let (read, stored) = tokio::join!(reading, storing);
         read.and(stored.map_err(Into::into))
@@ -208,7 +208,7 @@ impl Node {
     async fn check(&self, id: u64, mut part: Part, reachable: &[Store], is_slow: bool) -> bool {
         // First the holders are asked. But the last good copy of a block may be on a store that is no holder any more.
         let mut others = Vec::from_iter(reachable.iter().map(|store| store.id));
-        others.retain(|store| *store != self.own.disk.id);
+        others.retain(|store| *store != self.disk.id);
         others.sort_unstable_by_key(|store| !part.is_on(*store));
         part.holders = others;
         let (mut unrepaired, mut retries) = (0, 0);
@@ -266,7 +266,7 @@ impl Node {
         read: impl Fn(&Disk) -> io::Result<T> + Copy + Send + 'static,
     ) -> io::Result<T> {
         loop {
-            let result = self.own.disk.run(read).await;
+            let result = self.disk.run(read).await;
             if !result.as_ref().is_err_and(descriptors::are_short) || *retries == OPEN_RETRIES_MAX {
                 return result;
             }
@@ -278,7 +278,7 @@ impl Node {
     /// Writes `good` bytes, if another store has given them, over damaged ones. Returns whether that has succeeded.
     async fn repair(&self, id: u64, piece: Piece, at: u64, good: Result<Bytes>) -> bool {
         let written = async {
-            let (disk, good) = (&self.own.disk, good?);
+            let (disk, good) = (&self.disk, good?);
             anyhow::Ok(
                 disk.run(move |it| it.overwrite(id, piece, at, &good))
                     .await?,

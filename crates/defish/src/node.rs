@@ -10,9 +10,7 @@ use defish_core::model::{Question, Store, Stores};
 use futures_util::future::join_all;
 use wire::listen::Call;
 
-use crate::index::IndexClient;
-use crate::locked;
-use crate::peers::{OwnStore, Peers};
+use crate::{disk::Disk, index::IndexClient, locked, peers::Peers};
 
 /// A store that has failed is asked last for so long.
 const AVOIDED: Duration = Duration::from_secs(10);
@@ -31,7 +29,9 @@ pub struct Node {
     /// The stores of other nodes.
     pub peers: Peers,
     /// The store of this one.
-    pub own: OwnStore,
+    pub disk: Arc<Disk>,
+    /// The number of that store's present start, which the log has read.
+    pub start: u64,
     /// Which stores should be avoided.
     pub failures: Arc<Mutex<Failures>>,
 }

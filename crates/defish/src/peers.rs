@@ -23,8 +23,7 @@ use tokio::time::timeout;
 use wire::listen::Call;
 use wire::tls::{ANY_NODE, ClientConfig, Speaker};
 
-use crate::disk::{Disk, WRITE_DEADLINE};
-use crate::{hex, label::Label};
+use crate::{disk::WRITE_DEADLINE, hex, label::Label, node::Node};
 
 /// How long a store may take to accept a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -202,17 +201,6 @@ fn number(answer: &[u8]) -> Result<u64> {
     number.with_context(|| format!("a store answered {answer:?}"))
 }
 
-/// The store of this node.
-#[derive(Clone)]
-pub struct OwnStore {
-    /// Its folder.
-    pub disk: Arc<Disk>,
-    /// The number of its present start, which the log has read.
-    pub start: u64,
-    /// Of the cluster.
-    pub secret: Secret,
-}
-
 /// The four words in the path of another store's request: see [`answer`]. `None`: it is no such path.
 pub fn parse_path(path: &str) -> Option<(&str, u64, u64, u64)> {
     let mut words = path.strip_prefix(PREFIX)?.splitn(4, '/');
@@ -229,12 +217,12 @@ pub fn parse_path(path: &str) -> Option<(&str, u64, u64, u64)> {
 /// - `GET label/ID/0/0` reads the trailer of a part, which has its checksums and the name of its file.
 /// - `GET suspect/ID/0/0` has this store check its copy of a part soon.
 /// - `GET store/0/0/0` answers with the id of this store. While its disk hangs it fails, so the store counts as away.
-pub async fn answer(store: &OwnStore, request: Request) -> Response {
+pub async fn answer(node: &Node, request: Request) -> Response {
     let call = request.extensions().get::<Arc<Call>>();
     let speaker = call.and_then(|call| call.connection().speaker());
     // Even with the secret, a caller is refused if it uses TLS with a client's certificate, or with none (`Newcomer`).
     let is_client = matches!(speaker, Some(Speaker::Newcomer | Speaker::Client(..)));
-    if is_client || !store.secret.has_signed(&request) {
+    if is_client || !node.peers.secret.has_signed(&request) {
         let sentence = "only stores of this cluster may ask for parts";
         return (StatusCode::FORBIDDEN, sentence).into_response();
     }
@@ -243,12 +231,12 @@ pub async fn answer(store: &OwnStore, request: Request) -> Response {
         call.connection().keep();
     }
     let (what, id, size_or_offset, length) = parse_path(request.uri().path()).unwrap_or_default();
-    let disk = &store.disk;
+    let disk = &node.disk;
     let read = match (request.method(), what) {
         (&Method::PUT, "part") => {
             let pieces = request.into_body().into_data_stream();
             return match disk.store(id, size_or_offset, pieces, WRITE_DEADLINE).await {
-                Ok(()) => store.start.to_string().into_response(),
+                Ok(()) => node.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };
         }
@@ -286,7 +274,8 @@ mod tests {
     use wire::tls::{AUTHORITY_FILE, Authority, Credential, believing};
 
     use super::*;
-    use crate::secure::Security;
+    use crate::index::{IndexClient, raft_client};
+    use crate::{disk::Disk, secure::Security};
 
     #[tokio::test]
     async fn in_a_secure_cluster_the_secret_is_not_enough() {
@@ -307,21 +296,23 @@ mod tests {
         let identity = security.identity().cloned();
         let port = Port::secured("S3", Protocol::Web, Limits::default(), identity);
         let secret = Secret::new(b"of the log");
-        let (store, start) = (disk.id, 1);
-        let served = OwnStore {
-            disk,
-            start,
-            secret: secret.clone(),
-        };
+        let connect = |tls| Peers::new(secret.clone(), here, security.scheme(), tls).unwrap();
         let listener = TcpListener::bind((here, 0)).await.unwrap();
-        let address = listener.local_addr().unwrap();
+        let (store, address) = (disk.id, listener.local_addr().unwrap());
+        let unused = raft_client(&address.to_string(), Default::default()).unwrap();
+        let served = Node {
+            index: Arc::new(IndexClient::new(unused, None)),
+            peers: connect(security.tls().unwrap()),
+            disk,
+            start: 1,
+            failures: Arc::default(),
+        };
         let answer = |request| async move { answer(&served, request).await };
         let router = axum::Router::new().fallback(answer);
         wire::task::spawn(port.serve(listener, router, std::future::pending()));
 
         let ask = async |tls: ClientConfig| {
-            let peers = Peers::new(secret.clone(), here, security.scheme(), tls);
-            let there = peers.unwrap().store_at(&address.to_string()).await;
+            let there = connect(tls).store_at(&address.to_string()).await;
             there.map_err(|error| format!("{error:#}"))
         };
         assert_eq!(ask(security.tls().unwrap()).await, Ok(store));

@@ -82,7 +82,7 @@ async fn route(server: Arc<Server>, request: Request) -> Response {
             true => StatusCode::OK.into_response(),
             false => StatusCode::NOT_FOUND.into_response(),
         },
-        Some(_) => peers::answer(&server.node.own, request).await,
+        Some(_) => peers::answer(&server.node, request).await,
         None => {
             locked(&server.clients).note(&request);
             server.s3.answer(request).await

@@ -128,7 +128,7 @@ impl Node {
         let checksum = part.checksums.get(number as usize).copied();
         let is_good =
             |block: &Bytes| block.len() == length && checksum == Some(crc32c::crc32c(block));
-        let (disk, mut holders, mut failures) = (&self.own.disk, part.holders.clone(), Vec::new());
+        let (disk, mut holders, mut failures) = (&self.disk, part.holders.clone(), Vec::new());
         holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != disk.id));
         let stores = self.index.stores().await?;
         for holder in holders {

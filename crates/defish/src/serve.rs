@@ -19,7 +19,7 @@ use tokio::runtime::{Builder, Handle};
 use wire::{raft::NodeReference, task::spawn_blocking};
 
 use crate::index::{IndexClient, IndexError, IndexResult, LocalState, expect_kind, raft_client};
-use crate::peers::{OwnStore, Peers, Secret};
+use crate::peers::{Peers, Secret};
 use crate::{disk::Disk, node::Node, port::open_port, secure::Security};
 
 /// The port for S3, and for other stores.
@@ -142,15 +142,11 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
     (index.owner.store, index.owner.start) = (store, start);
-    let secret = Secret::new(&started.index.secret);
     let node = Node {
         index: Arc::new(index),
-        peers: connect_to_peers(secret.clone())?,
-        own: OwnStore {
-            disk,
-            start,
-            secret,
-        },
+        peers: connect_to_peers(Secret::new(&started.index.secret))?,
+        disk,
+        start,
         failures: Arc::default(),
     };
 
@@ -160,7 +156,7 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
         ended = security.watch(&config, &member, ip, &port) => ended,
         ended = watch_address(&config, own_raft, ip) => ended,
-        ended = watch_folder(&node.own.disk) => ended,
+        ended = watch_folder(&node.disk) => ended,
         never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }

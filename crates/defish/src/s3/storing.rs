@@ -188,9 +188,9 @@ impl Node {
     ) -> anyhow::Result<Holder> {
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
-        let incarnation = if store == self.own.disk.id {
-            let stored = self.own.disk.store(id, size, pieces, WRITE_DEADLINE).await;
-            let stored = stored.map(|()| self.own.start);
+        let incarnation = if store == self.disk.id {
+            let stored = self.disk.store(id, size, pieces, WRITE_DEADLINE).await;
+            let stored = stored.map(|()| self.start);
             stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
             let body = axum::body::Body::from_stream(pieces);
