@@ -28,6 +28,7 @@ use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s
 pub use self::{lists::UNRESERVED, request::Request, service::Service};
 pub use self::{storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
+use conditions::Conditions;
 use headers::with_header;
 use request::Response;
 use uploads::upload_of;
@@ -91,7 +92,7 @@ impl S3Route for Node {
             ("POST", false) if request.has("delete") => self.delete_many(&mut request, path).await,
             ("GET", true) if request.has("uploadId") => self.list_parts(&request, path).await,
             ("GET" | "HEAD", true) => {
-                let reading = self.begin_reading(&request, "", &path, found)?;
+                let reading = self.begin_reading(&path, found, Conditions::of(&request))?;
                 match request.has("attributes") {
                     true => self.get_attributes(&request, reading).await,
                     false => self.get_file(&request, reading).await,

@@ -4,7 +4,7 @@ use defish_core::model::{Named, Order, ReplaceHeaders, Role};
 use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
-use super::conditions::check_write_conditions;
+use super::conditions::Conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
 use super::{headers::checksums, storing::Put, uploads::upload_of, xml::Xml};
@@ -24,7 +24,7 @@ impl Node {
         let allowed = self.authorize(&request.http, Role::Reader, &bucket, &key);
         let mut from = allowed.await?;
         let found = self.find(&mut from).await?;
-        let mut source = self.begin_reading(request, "x-amz-copy-source-", &from, found)?;
+        let mut source = self.begin_reading(&from, found, Conditions::of_source(request))?;
 
         let header = |name| request.header(name).map(|it| it.to_lowercase());
         let has_new_headers = header("x-amz-metadata-directive") == Some("replace".into());
@@ -37,7 +37,7 @@ impl Node {
         let explain = |error| copy_failed(error, is_in_place);
         if is_in_place {
             // Only this check answers 412. If the file changes after it, the client gets 503, and its next attempt is checked here.
-            check_write_conditions(request, &source.file)?;
+            Conditions::of(request).check_write(&source.file)?;
             if has_new_headers && (algorithm.is_none() || algorithm == old_algorithm) {
                 // The bytes stay the same, so their checksums stay too.
                 put.file.headers.extend(old_sums);
@@ -53,7 +53,7 @@ impl Node {
         }
         if is_part {
             if let Some(range) = request.header("x-amz-copy-source-range") {
-                source.range = copied_range(&range, source.file.size)?;
+                source.range = copied_range(range, source.file.size)?;
             }
             if algorithm.is_none() {
                 let upload = upload_of(request, put.path.clone())?;

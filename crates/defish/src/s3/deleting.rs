@@ -9,9 +9,7 @@ use httpdate::HttpDate;
 use s3s::dto::{self, ETag, ObjectIdentifier};
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::conditions::{
-    check_write_conditions, has_date_condition, has_write_conditions, precondition_failed,
-};
+use super::conditions::{Conditions, precondition_failed};
 use super::request::{Request, Response};
 use super::{checks::Checks, headers::whole_seconds, xml::Xml};
 use crate::{index::expect_kind, node::Node};
@@ -22,18 +20,15 @@ const PARALLEL_LOOKUPS: usize = 32;
 impl Node {
     /// Removes the file that was found at a path.
     pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
+        let conditions = Conditions::of(request);
         if let Some(file) = &found.file {
-            check_write_conditions(request, file)?;
+            conditions.check_write(file)?;
         }
         // With a condition, the request also fails if the file is replaced before the command runs.
-        let judged = found
-            .file
-            .as_ref()
-            .filter(|_| has_write_conditions(request));
+        let judged = found.file.as_ref().filter(|_| conditions.restrict_write());
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
-        let judged_date = judged
-            .filter(|_| has_date_condition(request))
-            .map(|it| whole_seconds(it.date));
+        let dated = judged.filter(|_| conditions.date_counts());
+        let judged_date = dated.map(|it| whole_seconds(it.date));
         let wanted = ObjectIdentifier {
             key: request.key.clone(),
             e_tag: judged.map(|file| ETag::Strong(file.etag.clone())),

@@ -5,7 +5,7 @@ use defish_core::model::{Found, Path, Question};
 use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
-use super::conditions::check_read_conditions;
+use super::conditions::Conditions;
 use super::headers::{STORED_HEADERS, checksums, describe, set};
 use super::request::{Request, Response};
 use crate::{index::IndexError, node::Node, reading::Reading};
@@ -19,18 +19,12 @@ impl Node {
         Ok(found)
     }
 
-    /// The file that was found at a path, if the request's conditions hold. For `prefix`, see [`check_read_conditions`].
-    pub fn begin_reading(
-        &self,
-        request: &Request,
-        prefix: &str,
-        path: &Path,
-        found: Found,
-    ) -> S3Result<Reading> {
+    /// The file that was found at a path, if it meets the conditions that the client has `asked` for.
+    pub fn begin_reading(&self, path: &Path, found: Found, asked: Conditions) -> S3Result<Reading> {
         let (key, bucket) = (&path.key, &path.bucket);
         let missing = || s3_error!(NoSuchKey, "there is no file {key:?} in {bucket:?}");
         let reading = Reading::new(self, format!("{bucket}/{key}"), found).ok_or_else(missing)?;
-        check_read_conditions(request, prefix, &reading.file)?;
+        asked.check_read(&reading.file)?;
         Ok(reading)
     }
 
@@ -100,7 +94,7 @@ impl Node {
                 let record = self.index.parts(vec![id]).await?.remove(&id);
                 checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
-        } else if let Ok(range) = dto::Range::parse(&range.unwrap_or_default()) {
+        } else if let Ok(range) = dto::Range::parse(range.unwrap_or_default()) {
             let outside = |_| outside_of_file(size);
             // The last bytes of an empty file are the whole file: `Content-Range` cannot name an empty range.
             (reading.range, is_partial) = (range.check(size).map_err(outside)?, size > 0);

@@ -89,15 +89,15 @@ impl Request {
         Ok(parse(name, self.param(name))?.unwrap_or(default))
     }
 
-    /// The text of a header. An empty one counts as none.
-    pub fn header(&self, name: &str) -> Option<String> {
+    /// The text of a header. An empty one counts as none. [`Request::new`] has made sure that all are UTF-8.
+    pub fn header(&self, name: &str) -> Option<&str> {
         let value = self.http.headers.get(name).filter(|it| !it.is_empty())?;
-        Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+        str::from_utf8(value.as_bytes()).ok()
     }
 
     /// The value of a header.
     pub fn parse_header<T: FromStr<Err: Display>>(&self, name: &str) -> S3Result<Option<T>> {
-        parse(name, &self.header(name).unwrap_or_default())
+        parse(name, self.header(name).unwrap_or_default())
     }
 
     /// Waits until this request may transfer a file or a body of so many `bytes`. For a range, name the size of the file: a whole block

@@ -63,9 +63,7 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         }
     }
     // curl uses this header to resume an upload. Only the last bytes would be stored.
-    let is_partial = request
-        .header("content-range")
-        .is_some_and(|it| !is_whole_file(&it));
+    let is_partial = !request.header("content-range").is_none_or(is_whole_file);
     if method == Method::PUT && is_partial && !request.has("uploadId") {
         let sentence = "a PUT must bring the whole file, and this Content-Range names a part of it. Nothing was changed";
         return Err(s3_error!(InvalidRequest, "{sentence}"));

@@ -13,7 +13,7 @@ use s3s::{S3Error, S3Result, s3_error};
 use super::checks::{
     CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
 };
-use super::conditions::has_write_conditions;
+use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, upload_id};
 use super::xml::{Xml, is_forbidden};
@@ -27,9 +27,9 @@ impl Node {
         let mut file = File::default();
         let algorithm = request.header("x-amz-checksum-algorithm");
         // S3's defaults: CRC64NVME exists only as `FULL_OBJECT`.
-        let default_type = algorithm.as_ref().map(|it| match &*it.to_uppercase() {
-            "CRC64NVME" => "FULL_OBJECT".to_owned(),
-            _ => "COMPOSITE".to_owned(),
+        let default_type = algorithm.map(|it| match &*it.to_uppercase() {
+            "CRC64NVME" => "FULL_OBJECT",
+            _ => "COMPOSITE",
         });
         // Amazon's library for C writes the type in small letters.
         let checksum_type = request.header(CHECKSUM_TYPE).or(default_type);
@@ -114,7 +114,7 @@ impl Node {
                 let chosen = chosen.collect::<S3Result<Vec<_>>>()?;
                 let checksum = whole_checksum(request, &file, &chosen)?;
                 complete.headers.extend(as_header(&checksum));
-                complete.condition = match has_write_conditions(request) {
+                complete.condition = match Conditions::of(request).restrict_write() {
                     true => self.write_condition(request).await?,
                     false => Condition::decode(kept).map_err(S3Error::internal_error)?,
                 };

@@ -127,7 +127,7 @@ impl Node {
             put.file.headers = headers_to_keep(&request.http.headers);
         }
         if let Some(source) = request.header("x-amz-copy-source") {
-            return self.copy(&request, &source, put).await;
+            return self.copy(&request, source, put).await;
         }
         // With the encoding `aws-chunked`, this header has the size of the data without the framing of the chunks.
         let decoded_length = request.parse_header("x-amz-decoded-content-length")?;
