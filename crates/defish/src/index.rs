@@ -240,7 +240,7 @@ impl IndexClient {
     }
 
     /// Appends a command that must run only once, with a new ticket.
-    pub async fn append_once(self: &Arc<Self>, order: Order) -> IndexResult {
+    pub async fn append_once<T: TryFrom<Reply>>(self: &Arc<Self>, order: Order) -> IndexResult<T> {
         self.ticket().await?.append(order).await
     }
 
@@ -334,7 +334,7 @@ impl Ticket {
 
     /// Appends the command that uses up this ticket. An entry whose outcome is unknown is sent again: the ticket makes sure that it
     /// runs once.
-    pub async fn append(mut self, order: Order) -> IndexResult {
+    pub async fn append<T: TryFrom<Reply>>(mut self, order: Order) -> IndexResult<T> {
         self.close_unless_used();
         let send = || self.index.put_entry(self.id, order.clone());
         let answer = until_known(DOUBT_DEADLINE, None, send).await;
@@ -342,7 +342,7 @@ impl Ticket {
             Err(IndexError::Refused(refusal)) => !refusal.uses_up_ticket(),
             other => other.is_err(),
         };
-        answer
+        expect_kind(answer?)
     }
 
     /// Renews the ticket now and then, as long as somebody waits for this: beside a long upload.

@@ -8,7 +8,7 @@ use super::conditions::Conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
 use super::{headers::checksums, storing::Put, uploads::upload_of, xml::Xml};
-use crate::{index::expect_kind, node::Node};
+use crate::node::Node;
 
 impl Node {
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There
@@ -80,7 +80,7 @@ impl Node {
             id,
             headers: put.file.headers,
         });
-        let named = expect_kind(self.index.append_once(command).await?)?;
+        let named = self.index.append_once(command).await?;
         copy_response(false, &named, "")
     }
 }

@@ -12,7 +12,7 @@ use s3s::{S3Error, S3Result, s3_error};
 use super::conditions::{Conditions, precondition_failed};
 use super::request::{Request, Response};
 use super::{checks::Checks, headers::whole_seconds, xml::Xml};
-use crate::{index::expect_kind, node::Node};
+use crate::node::Node;
 
 /// How many files of one request are looked for at the same time.
 const PARALLEL_LOOKUPS: usize = 32;
@@ -107,7 +107,7 @@ impl Node {
         }
         // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let order = Order::Delete(Delete { bucket, files });
-        let deleted: Deleted = expect_kind(self.index.append_once(order).await?)?;
+        let deleted: Deleted = self.index.append_once(order).await?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
         let conflict = "a conditional write has just replaced the file. It was not deleted: try again if you still want to delete it";
         let conflicts = deleted

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::checks::{Checks, as_header};
 use crate::disk::{NotStored, WRITE_DEADLINE};
-use crate::{index::expect_kind, label::Label, node::Node};
+use crate::{label::Label, node::Node};
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -123,8 +123,7 @@ impl Node {
             (put.checksums, put.holders) = replication.finish().await?;
         }
         let order = put.into_order(&checksum);
-        let named = expect_kind(ticket.append(order).await?)?;
-        Ok((named, checksum))
+        Ok((ticket.append(order).await?, checksum))
     }
 
     /// Streams the body of a PUT to the disks of several nodes, as the *part* (piece of a file) `id`, and verifies its length and the

@@ -17,7 +17,7 @@ use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, upload_id};
 use super::xml::{Xml, is_forbidden};
-use crate::{hex, index::expect_kind, node::Node};
+use crate::{hex, node::Node};
 
 impl Node {
     /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
@@ -48,7 +48,7 @@ impl Node {
         let type_header = checksum_type.map(|it| (CHECKSUM_TYPE.to_owned(), it.into_bytes()));
         file.headers.extend(type_header.clone());
         let begin = Order::BeginUpload(BeginUpload { path, file });
-        let upload: Named = expect_kind(self.index.append_once(begin).await?)?;
+        let upload: Named = self.index.append_once(begin).await?;
         let mut response = Xml::response("InitiateMultipartUploadResult", |xml| {
             xml.add_path(request);
             xml.add("UploadId", upload.id);
@@ -122,7 +122,7 @@ impl Node {
             }
         };
         file.headers.extend(complete.headers.clone());
-        let named: Named = expect_kind(self.index.append_once(Order::Complete(complete)).await?)?;
+        let named: Named = self.index.append_once(Order::Complete(complete)).await?;
         // The log repeats its first answer to each later request, whatever parts that lists.
         if named.etag != etag {
             let sentence = "the upload is complete, with other parts. Nothing was changed";

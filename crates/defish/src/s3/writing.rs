@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderMap, HeaderName};
 use defish_core::limits::PARTS;
-use defish_core::model::{Found, Order, Path, Question, Role, Why};
+use defish_core::model::{Found, Order, Path, Question, Reply, Role, Why};
 use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
 use s3s::{Body, S3, S3Request, s3_error};
 
@@ -85,11 +85,9 @@ impl Node {
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
         let (name, index) = (&request.bucket, &self.index);
+        let order = Order::MakeBucket(path.bucket);
         let made = match self.current_key(&path.signer).await?.role() {
-            Role::Admin => index
-                .append_once(Order::MakeBucket(path.bucket))
-                .await
-                .map(drop),
+            Role::Admin => index.append_once::<Reply>(order).await.map(drop),
             // rclone sends this request before it uploads a single file. So a writer succeeds if there is nothing to do.
             _ => index.find(name, "").await.map(drop),
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::{Subcommand, ValueEnum};
 use defish_core::limits::BUCKET_NAMES;
-use defish_core::model::{Key, Keys, Order, Question, Role};
+use defish_core::model::{Key, Keys, Order, Question, Reply, Role};
 use rand::distr::{Alphanumeric, SampleString as _};
 
 use crate::index::IndexClient;
@@ -66,10 +66,9 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
                 role: role as i32,
                 bucket: bucket.unwrap_or_default(),
             };
+            let order = Order::MakeKey(key.clone());
             // `append_once` uses an idempotency key, so that a late retry cannot bring back a key that was revoked meanwhile.
-            Arc::new(index)
-                .append_once(Order::MakeKey(key.clone()))
-                .await?;
+            Arc::new(index).append_once::<Reply>(order).await?;
             writeln!(stdout(), "export AWS_ACCESS_KEY_ID={}", key.id)?;
             writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
         }
