@@ -59,19 +59,15 @@ pub struct Put {
     pub condition: Condition,
     /// Of a part, only size and ETag count.
     pub file: File,
-    /// One for each block, once the bytes are stored.
-    pub checksums: Vec<u32>,
-    /// The stores that have the bytes.
-    pub holders: Vec<Holder>,
 }
 
 impl Put {
     /// After the bytes of a PUT are stored, builds the Raft command (an [`Order`]) that records them in the file index: as a whole
     /// file if `upload` is 0, or else as a part of the multipart upload with that id.
     ///
-    /// `checksum` is the S3 checksum for clients, or empty. `self.checksums` are the internal checksums of the blocks, and
-    /// `self.holders` are the nodes that have the bytes.
-    fn into_order(self, checksum: &str) -> Order {
+    /// `checksum` is the S3 checksum for clients, or empty. `checksums` are the internal checksums of the blocks, and
+    /// `holders` are the nodes that have the bytes.
+    fn into_order(self, checksum: &str, checksums: Vec<u32>, holders: Vec<Holder>) -> Order {
         let (path, upload, mut file) = (self.path, self.upload, self.file);
         if upload == 0 {
             file.headers.extend(as_header(checksum));
@@ -79,8 +75,8 @@ impl Put {
                 path,
                 condition: self.condition,
                 file,
-                checksums: self.checksums,
-                holders: self.holders,
+                checksums,
+                holders,
             });
         }
         let part = UploadPart {
@@ -93,8 +89,8 @@ impl Put {
         Order::PutPart(PutPart {
             of: UploadOf { path, upload },
             part,
-            checksums: self.checksums,
-            holders: self.holders,
+            checksums,
+            holders,
         })
     }
 }
@@ -117,12 +113,13 @@ impl Node {
             // Keeps the ticket from expiring during a long upload. This branch never completes.
             never = ticket.renew() => match never {},
         };
+        let (mut block_sums, mut holders) = (Vec::new(), Vec::new());
         if let Some(replication) = replication {
             // From here on, stores keep the bytes.
             ticket.close_unless_used();
-            (put.checksums, put.holders) = replication.finish().await?;
+            (block_sums, holders) = replication.finish().await?;
         }
-        let order = put.into_order(&checksum);
+        let order = put.into_order(&checksum, block_sums, holders);
         Ok((ticket.append(order).await?, checksum))
     }
 
@@ -196,11 +193,8 @@ impl Node {
             self.peers.store(&to.address, id, size, body).await
         };
         // After a failure, reads and writes prefer other stores for a while.
-        let incarnation = incarnation.inspect_err(|_| self.note_failure(store))?;
-        Ok(Holder {
-            store,
-            start: incarnation,
-        })
+        let start = incarnation.inspect_err(|_| self.note_failure(store))?;
+        Ok(Holder { store, start })
     }
 }
 
@@ -241,10 +235,8 @@ impl Replication {
         for store in chosen.into_iter().take(COPIES) {
             let (sender, pieces) = mpsc::channel(PIECES_WAITING);
             senders.push((store.id, sender));
-            answers.spawn(
-                node.clone()
-                    .send_copy(store.clone(), id, put.file.size, pieces),
-            );
+            let (node, store) = (node.clone(), store.clone());
+            answers.spawn(node.send_copy(store, id, put.file.size, pieces));
         }
         // The label is a trailer after the bytes on each disk. It names their file, so that files can be rescued without the index.
         let label = Label {
