@@ -110,10 +110,8 @@ pub fn check_unambiguous(request: &Request) -> S3Result<()> {
         let sentence = "a parameter or the content type is there twice";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    match headers
-        .iter()
-        .find(|it| str::from_utf8(it.1.as_bytes()).is_err())
-    {
+    let is_text = |value: &[u8]| str::from_utf8(value).is_ok();
+    match headers.iter().find(|(_, it)| !is_text(it.as_bytes())) {
         Some((name, _)) => Err(s3_error!(InvalidArgument, "{name} must be UTF-8")),
         None => Ok(()),
     }

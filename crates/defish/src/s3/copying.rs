@@ -115,16 +115,11 @@ fn copy_response(is_part: bool, Named { date, etag, .. }: &Named, checksum: &str
 
 /// The bytes that a copy takes out of a file of this size.
 fn copied_range(range: &str, size: u64) -> S3Result<std::ops::Range<u64>> {
-    let Ok(dto::Range::Int {
-        first,
-        last: Some(last),
-    }) = dto::Range::parse(range)
-    else {
-        return Err(s3_error!(
-            InvalidArgument,
-            "the range is written bytes=FIRST-LAST"
-        ));
+    let malformed = || s3_error!(InvalidArgument, "the range is written bytes=FIRST-LAST");
+    let Ok(dto::Range::Int { first, last }) = dto::Range::parse(range) else {
+        return Err(malformed());
     };
+    let last = last.ok_or_else(malformed)?;
     let outside = || outside_of_file(size);
     (last < size).then(|| first..last + 1).ok_or_else(outside)
 }

@@ -110,18 +110,16 @@ impl Node {
         let deleted: Deleted = self.index.append_once(order).await?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
         let conflict = "a conditional write has just replaced the file. It was not deleted: try again if you still want to delete it";
-        let conflicts = deleted
-            .conflicts
-            .into_iter()
-            .map(|it| (it as usize, s3_error!(OperationAborted, "{conflict}")));
-        // A file that is missing, or that was replaced otherwise and has no condition, counts as deleted.
-        let has_failed = |it: &usize| found[*it].file.is_some() && has_condition(&wanted[*it]);
-        let positions = deleted.not_removed.into_iter().map(|it| it as usize);
-        let failed = positions
-            .filter(has_failed)
-            .map(|it| (it, precondition_failed()));
-        // A file with a conflict and a failed condition gets the error of the condition, which comes last into the map.
-        Ok(conflicts.chain(failed).collect())
+        let aborted = |it| (it as usize, s3_error!(OperationAborted, "{conflict}"));
+        let mut errors = BTreeMap::from_iter(deleted.conflicts.into_iter().map(aborted));
+        for position in deleted.not_removed.into_iter().map(|it| it as usize) {
+            // A file that is missing, or that was replaced otherwise and has no condition, counts as deleted.
+            if found[position].file.is_some() && has_condition(&wanted[position]) {
+                // If the file also has a conflict, this error replaces that one.
+                errors.insert(position, precondition_failed());
+            }
+        }
+        Ok(errors)
     }
 }
 

@@ -75,10 +75,8 @@ impl Node {
             .is_none_or(|it| it == headers["etag"] || it == headers["last-modified"]);
         let range = request.header("range").filter(|_| is_same_file);
         if request.has("partNumber") && range.is_some() {
-            return Err(s3_error!(
-                InvalidRequest,
-                "name a part or a range, not both"
-            ));
+            let sentence = "name a part or a range, not both";
+            return Err(s3_error!(InvalidRequest, "{sentence}"));
         } else if request.has("partNumber") {
             let number = request.number_or("partNumber", 0)? as usize;
             // Clients count parts from 1 on.

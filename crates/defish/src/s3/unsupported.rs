@@ -76,11 +76,8 @@ pub fn check_request(request: &Request) -> S3Result<()> {
 
 /// Whether a `Content-Range` names all bytes, as `bytes 0-9/10` does.
 fn is_whole_file(range: &str) -> bool {
-    let size = range
-        .rsplit('/')
-        .next()
-        .and_then(|it| it.parse::<i64>().ok());
-    size.is_some_and(|size| range == format!("bytes 0-{}/{size}", size.saturating_sub(1)))
+    let size = range.rsplit('/').next().unwrap_or_default().parse::<i64>();
+    size.is_ok_and(|size| range == format!("bytes 0-{}/{size}", size.saturating_sub(1)))
 }
 
 /// Refuses a change that would be made without the condition, or without the source, that its client has in mind.

@@ -89,12 +89,8 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
     let old = local.metadata().ok();
     let mode = old.as_ref().map_or(0o666, |it| it.mode() & 0o777);
     let mut options = File::options();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(unfinished)
-        .await?;
+    options.write(true).create_new(true).mode(mode);
+    let mut file = options.open(unfinished).await?;
     if let Some(old) = old {
         // The umask may have taken permissions away. Only root can give a file to another user, and some disks have no users.
         let _ = file.set_permissions(Permissions::from_mode(mode)).await;

@@ -109,14 +109,12 @@ pub async fn print_damaged(index: &IndexClient) -> Result<()> {
 /// Prints `BUCKET/NAME` for each file that has a `wanted` part. It lists all files of all buckets from the index, page by page.
 async fn print_files_with(index: &IndexClient, wanted: impl Fn(&Part) -> bool) -> Result<()> {
     let Buckets { buckets } = index.query(Question::Buckets(())).await?;
+    let is_bucket_gone = |error: &IndexError| error.is(Why::NoSuchBucket);
     for bucket in buckets.into_keys() {
         let print = async |page: Listing| print_page(index, &bucket, page.files, &wanted).await;
         match for_each_page(index, &bucket, "", "", print).await {
             // Somebody has deleted it meanwhile.
-            Err(error)
-                if error
-                    .downcast_ref()
-                    .is_some_and(|it: &IndexError| it.is(Why::NoSuchBucket)) => {}
+            Err(error) if error.downcast_ref().is_some_and(is_bucket_gone) => {}
             listed => listed?,
         }
     }

@@ -72,11 +72,8 @@ impl Put {
         }
         let begin = async || {
             make_missing_bucket(s3, bucket).await?;
-            expect(
-                StatusCode::OK,
-                s3.ask(Method::POST, &path, "uploads=").await?,
-            )
-            .await
+            let answer = s3.ask(Method::POST, &path, "uploads=").await?;
+            expect(StatusCode::OK, answer).await
         };
         let begun = retry(begin).await?;
         let mut signals = ending_signals()?;
