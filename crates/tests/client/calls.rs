@@ -10,8 +10,12 @@ use crate::fake::{
 use bytes::Bytes;
 use raft_client::{Client, ClientError, Notice};
 use tonic::Status;
-use wire::calls::REQUESTS_MAX;
-use wire::raft::{ErrorKind, NodeReference, NodeStatus, ResultKind, StatusReply, TokensRequest};
+use wire::calls::{Calls, REQUESTS_MAX, TOO_LARGE_FOR_STREAM};
+use wire::raft::raft_client::RaftClient;
+use wire::raft::{
+    ErrorKind, NodeReference, NodeStatus, PutEntryRequest, QueryRequest, ResultKind, StatusReply,
+    TokensRequest,
+};
 
 const ENTRY: Bytes = Bytes::from_static(b"PUT k v");
 
@@ -702,4 +706,26 @@ async fn the_largest_answer_of_the_sdk_arrives_and_a_much_larger_one_leaves_doub
         .will_refuse(ErrorKind::LogFull, "no retry");
     let error = client.put_entry(entry).await.unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown(_)), "{error}");
+}
+
+#[tokio::test]
+async fn a_reply_that_is_too_large_for_the_stream_is_fetched_if_that_runs_no_entry_twice() {
+    let node = Fake::start().await;
+    let address = tonic::transport::Endpoint::new(format!("http://{}", node.address));
+    let mut calls = Calls::new(RaftClient::new(address.unwrap().connect_lazy()));
+    let too_large = || node.will_refuse(ErrorKind::OutcomeUnknown, TOO_LARGE_FOR_STREAM);
+    let entry = |session| PutEntryRequest {
+        session,
+        ..PutEntryRequest::default()
+    };
+    too_large();
+    calls.query(QueryRequest::default()).await.unwrap();
+    too_large();
+    calls.put_entry(entry(7)).await.unwrap();
+    too_large();
+    calls.put_entry(entry(0)).await.unwrap_err();
+    too_large().will_refuse(ErrorKind::NoLeader, "not written");
+    let status = calls.put_entry(entry(7)).await.unwrap_err();
+    assert_eq!(status.message(), TOO_LARGE_FOR_STREAM);
+    assert_eq!(node.entries().len(), 5);
 }

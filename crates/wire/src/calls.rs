@@ -30,8 +30,12 @@ use crate::status::kind_status;
 /// Requests of one stream that are under way at the same time. When there are more, callers wait.
 pub const REQUESTS_MAX: usize = 1024;
 
-/// The largest reply that a client or a forwarding node reads. An outcome of the SDK has up to 64 MiB, and smaller ones may share its message.
+/// The largest reply that a client or a forwarding node reads. An outcome of the SDK has up to 64 MiB.
 pub const REPLY_BYTES_MAX: usize = 80 << 20;
+
+/// What a node answers on a stream in the place of a reply of about 16 MiB or more. Older nodes use the same words.
+pub const TOO_LARGE_FOR_STREAM: &str =
+    "the reply is too large for a stream: a call of its own may bring it";
 
 /// A larger request is a call of its own, because it would delay those after it on the stream.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -108,9 +112,14 @@ impl Calls {
         if request.entry.len() <= REQUEST_BYTES_MAX
             && let Some(reply) = self.ask(Request::PutEntry(request.clone())).await
         {
-            return match reply? {
-                Reply::PutEntry(reply) => Ok(Response::new(reply)),
-                _ => Err(mixed_up()),
+            return match reply {
+                Ok(Reply::PutEntry(reply)) => Ok(Response::new(reply)),
+                Ok(_) => Err(mixed_up()),
+                // The entry was applied. So only a session may repeat it, and no error of that call may say "not written".
+                Err(status) if is_too_large(&status) && request.session != 0 => {
+                    self.raft.put_entry(request).await.map_err(|_| status)
+                }
+                Err(status) => Err(status),
             };
         }
         self.raft.put_entry(request).await
@@ -123,6 +132,7 @@ impl Calls {
     pub async fn query(&mut self, request: QueryRequest) -> Result<Response<QueryReply>, Status> {
         if request.query.len() <= REQUEST_BYTES_MAX
             && let Some(reply) = self.ask(Request::Query(request.clone())).await
+            && !reply.as_ref().is_err_and(is_too_large)
         {
             return match reply? {
                 Reply::Query(reply) => Ok(Response::new(reply)),
@@ -173,6 +183,10 @@ impl Calls {
         *stream = Some((requests.clone(), task));
         requests
     }
+}
+
+fn is_too_large(status: &Status) -> bool {
+    status.message().contains(TOO_LARGE_FOR_STREAM)
 }
 
 /// The node has answered with the reply to another kind of request.

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
-use wire::calls::REQUESTS_MAX;
+use wire::calls::{REQUESTS_MAX, TOO_LARGE_FOR_STREAM};
 use wire::listen::{Call, Held};
 use wire::raft::numbered_reply::Reply;
 use wire::raft::numbered_request::Request as Body;
@@ -186,9 +186,8 @@ async fn answer(
     let mut bytes = reply.encoded_len();
     // `REQUEST_BYTES` serves as a margin here, for the gRPC message that wraps the reply.
     if bytes > MAX_MESSAGE_BYTES - REQUEST_BYTES {
-        // The client would refuse the message, and that would end the stream for all its callers.
-        let sentence = "the reply is too large for a stream: a call of its own may bring it";
-        let status = clients.error(ErrorKind::OutcomeUnknown, sentence);
+        // An older client would refuse the message, and that would end the stream for all its callers.
+        let status = clients.error(ErrorKind::OutcomeUnknown, TOO_LARGE_FOR_STREAM);
         reply.reply = Some(error_of(&status));
         bytes = reply.encoded_len();
     }
