@@ -113,7 +113,7 @@ impl Recovery {
     /// Writes it down, durably.
     ///
     /// # Errors
-    /// The disk refused: the file says what it said before.
+    /// The disk refused. The file is whole, with the old content or the new one.
     pub fn write(&self, data: &dyn Disk) -> Result<(), DiskError> {
         replace(data, RECOVERY_FILE, self.to_text().as_bytes())
     }

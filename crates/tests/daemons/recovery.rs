@@ -5,7 +5,7 @@ use std::process::Output;
 
 use raft_core::NodeId;
 use raft_disk::retired;
-use wire::raft::ErrorKind;
+use wire::raft::{ErrorKind, RecoverRequest, RecoverStep};
 use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process};
@@ -84,6 +84,37 @@ fn a_lone_survivor_begins_a_new_cluster() {
     }
     cluster.put(3, "PUT after recovery").unwrap();
     assert!(cluster.status(1).unwrap().alarms.is_empty());
+}
+
+#[test]
+fn after_an_interrupted_recovery_nobody_is_told_to_empty_its_source() {
+    let mut cluster = Cluster::new(3);
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    let last = cluster.put(1, "PUT last one").unwrap().index;
+    cluster.wait_for_applied(&[1], last, SOON);
+    let status = cluster.status(1).unwrap();
+    cluster.kill(2);
+    cluster.kill(3);
+    let promise = RecoverRequest {
+        step: RecoverStep::Promise.into(),
+        cluster_id: status.cluster_id,
+        successor: wire::id_bytes(7),
+        source: status.node.unwrap().node_id,
+        ..RecoverRequest::default()
+    };
+    cluster.eventually("it promises", SOON, |cluster| {
+        let (mut client, promise) = (cluster.client(1), promise.clone());
+        cluster
+            .block_on(async move { client.recover(promise).await })
+            .ok()
+    });
+    let alarms = cluster.status(1).unwrap().alarms.concat();
+    assert!(alarms.contains("keep its data directory"), "{alarms}");
+    let done = recover(&cluster, 1, &["--yes"]);
+    assert!(done.status.success(), "{done:?}");
+    start_again(&mut cluster, 1);
+    assert_eq!(cluster.query(1, "GET last", false).unwrap().data, "one");
 }
 
 /// With what node 1 has left on its disk.

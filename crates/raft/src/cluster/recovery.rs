@@ -38,7 +38,6 @@ use wire::raft::raft_client::RaftClient;
 use wire::raft::{self as pb, ErrorKind, RecoverStep};
 
 use crate::convert;
-use crate::joined;
 use crate::limits::{
     DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
     SUCCESSOR_DEADLINE,
@@ -224,6 +223,12 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
              takes no part. Give it an empty data directory, and it joins the new cluster. To go on with the old one \
              instead, stop the new one, and say `raft-client recover --withdraw --yes`. {KEEP_FILES}",
             recovery.successor
+        ),
+        // The new cluster is to start from this node's log. If this stage lasts, the command was interrupted.
+        Stage::Promised if recovery.source == shared.id => format!(
+            "{}. That is this node, so keep its data directory. The new cluster has not begun: run `raft-client recover` here \
+             again, or take the promise back with `raft-client recover --withdraw`",
+            describe_promise(shared, recovery)
         ),
         // This node has agreed to the recovery, and has stopped taking part in the old cluster.
         Stage::Promised => format!(
@@ -480,14 +485,19 @@ fn withdrawn(shared: &DaemonState, promised: &Recovery) -> Recovery {
 async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), CallError> {
     let (data, written) = (shared.config.data_dir.clone(), recovery.clone());
     let write = move || {
-        let data = RealDisk::open(data)?;
-        match written {
+        let data = RealDisk::open(data).map_err(|it| (ErrorKind::NoRecovery, it.to_string()))?;
+        let stored = match &written {
             Some(recovery) => recovery.write(&data),
             None => Recovery::withdraw(&data),
-        }
+        };
+        // If only the last sync has failed, the next start may find the change.
+        stored.map_err(|error| match Recovery::read(&data) {
+            Ok(found) if found != written => (ErrorKind::NoRecovery, error.to_string()),
+            _ => (ErrorKind::OutcomeUnknown, error.to_string()),
+        })
     };
-    let stored = joined(wire::task::spawn_blocking(write)).await;
-    stored.map_err(|sentence| (ErrorKind::NoRecovery, sentence))?;
+    let stored = wire::task::spawn_blocking(write).await;
+    stored.map_err(|_| stopping_after_step())??;
     show(shared, recovery.as_ref());
     *locked(&shared.others.recovery) = recovery;
     Ok(())
