@@ -24,7 +24,8 @@ use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
 use crate::names::{address_of, display_name, is_called};
 use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::verdict::{
-    ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads, nodes_in,
+    CONTACT_NOW_MS, ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads,
+    nodes_in,
 };
 
 /// How long to wait until all nodes support keys that expire. A new leader waits for about so long for members that are away.
@@ -404,7 +405,7 @@ impl Client {
 
     /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `goal_index`, as happens with
     /// a full disk. The first call sets `goal_index` to the leader's commit index, so that the goal does not move. If one of them is a
-    /// spare, all voters are checked too: the leader must have heard each within the time that this client has `waited`.
+    /// spare, all voters are checked too: the leader must have heard each just now, and within the time that this client has `waited`.
     ///
     /// Returns `Some(Some(sentence))` about the first such node, `Some(None)` if there is none, and `None` if no leader answered.
     async fn lagging_node(
@@ -427,7 +428,8 @@ impl Client {
             let name = display_name(node);
             lags.then(|| format!("{name} at {address} has stored {stored} of {goal_index} entries"))
         });
-        let missing = missing_voter(leader, goal_index, waited);
+        let recently = waited.min(Duration::from_millis(CONTACT_NOW_MS));
+        let missing = missing_voter(leader, goal_index, recently);
         Some(lagging.or(missing.filter(|_| endpoints.has_spare())))
     }
 

@@ -22,7 +22,7 @@ use crate::names::{address_of, display_name, short_id, word_for};
 const CONTACT_MAX_MS: u64 = 3000;
 
 /// The same limit for a node that also refuses this client's connection: the time of two heartbeats.
-const CONTACT_NOW_MS: u64 = 750;
+pub(crate) const CONTACT_NOW_MS: u64 = 750;
 
 /// A disk that takes longer than this to make a write durable, in milliseconds, is slow: each write waits for
 /// the disks of a majority.

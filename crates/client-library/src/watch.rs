@@ -89,7 +89,7 @@ impl Watch<'_> {
     /// Waits for the next result of this watch: the changes of one log entry, or only the news that the log index has advanced.
     /// If there is no open stream, or the stream fails, opens one at some node, starting after the last index that was delivered.
     /// No change is lost if you drop the returned future and call again. That breaks off an attempt to open the stream, so give each call
-    /// about a second. After an error, the next call has the whole timeout again.
+    /// about a second. The timeout for finding a node also runs between two calls. After an error, it begins anew.
     ///
     /// # Errors
     /// [`ClientError::Compacted`] when no node keeps the changes from the next index on; any other error when no node

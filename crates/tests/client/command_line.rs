@@ -895,23 +895,24 @@ async fn a_spare_counts_when_it_has_caught_up_and_no_voter_is_missing() {
     let or_spare = |timeout| ["--timeout", timeout, "health", "--votes", "--or-spare"];
     let ran = spare.run(&or_spare("60s")).await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    let ran = spare.run(&["--timeout", "2s", "health", "--votes"]).await;
+    let ran = spare.run(&["--timeout", "3s", "health", "--votes"]).await;
     ran.assert_says("does not vote yet");
     let well = leader.node.status.lock().unwrap().clone();
-    let troubles: [fn(&mut StatusReply); 4] = [
-        |it| it.nodes[1].match_index = 4,
-        |it| it.nodes[2].match_index = 4,
-        |it| it.nodes[2].contact_ms_ago = 60_000,
-        |it| it.nodes[2].standing = "learner".to_owned(),
-    ];
-    for (number, trouble) in troubles.iter().enumerate() {
+    let fails = async |sentence, trouble: fn(&mut [NodeStatus])| {
         let mut status = well.clone();
-        trouble(&mut status);
+        trouble(&mut status.nodes);
         *leader.node.status.lock().unwrap() = status;
-        assert_eq!(spare.run(&or_spare("2s")).await.code, 16, "{number}");
-    }
+        let ran = spare.run(&or_spare("3s")).await;
+        assert_eq!(ran.code, 16, "{}", ran.stderr);
+        ran.assert_says(sentence);
+    };
+    fails("has stored 4", |it| it[1].match_index = 4).await;
+    fails("carl is silent", |it| it[2].match_index = 4).await;
+    fails("carl is silent", |it| it[2].contact_ms_ago = 1000).await;
+    fails("fewer than three", |it| it[2].standing.clear()).await;
     drop(leader);
-    assert_eq!(spare.run(&or_spare("2s")).await.code, 16, "no leader");
+    let ran = spare.run(&or_spare("3s")).await;
+    ran.assert_says("the leader has not said");
 }
 
 /// An operator who believed that nothing has happened could begin a second cluster elsewhere.
