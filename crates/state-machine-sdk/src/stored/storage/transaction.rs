@@ -174,7 +174,8 @@ impl Transaction for OpenTransaction<'_> {
 
     fn wake(&mut self, entry: &Entry) -> Result<(), StorageError> {
         let program = self.program;
-        program.wake(self, entry)
+        program.wake(self, entry)?;
+        self.frame.check_length(self.replaced_bytes)
     }
 
     fn take_events(&mut self) -> Vec<Event> {
