@@ -28,8 +28,9 @@ groups:
           description: Free some space on the disk. If the log is full, let your program take snapshots, or raise MaxLogBytes.
 
       # The file store refuses files long before the log lacks room. Its figures can be a minute old.
+      # This rule and the next take the median, because a node that is cut off keeps its old value.
       - alert: LeekyUploadsRefused
-        expr: max by (cluster) (defish_uploads_refused) > 0
+        expr: quantile by (cluster) (0.5, defish_uploads_refused) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -37,7 +38,7 @@ groups:
           description: Start the missing nodes, delete files, or add a node. `defish status` says which of these helps.
 
       - alert: LeekyFilesDamaged
-        expr: max by (cluster) (defish_damaged_parts) > 0
+        expr: quantile by (cluster) (0.5, defish_damaged_parts) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
