@@ -16,7 +16,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Prepares a node's sentence for a terminal: no control characters, limited in length, and without the full stop
 /// that the surrounding sentence adds.
 pub fn printable(sentence: &str) -> String {
-    const SENTENCE_CHARACTERS_MAX: usize = 800;
+    // The longest alarms must fit, because they end with a warning.
+    const SENTENCE_CHARACTERS_MAX: usize = 1500;
     let mut characters = sentence.trim().trim_end_matches('.').chars();
     let start = characters.by_ref().take(SENTENCE_CHARACTERS_MAX);
     let mut text: String = start

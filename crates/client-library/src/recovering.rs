@@ -599,7 +599,8 @@ impl Survivors {
     /// # Errors
     /// The source refuses. The promises stay, so the call can be repeated.
     pub async fn begin(&mut self, deadline: Instant) -> Result<String, ClientError> {
-        let advice = format!("The others join it with empty data directories. {KEEP_FILES}");
+        let advice =
+            format!("The others join it with empty data directories, once it serves. {KEEP_FILES}");
         let (request, successor) = (self.request(RecoverStep::Begin), hex(&self.successor));
         // A stopped source reads the instruction from its data directory when it is started.
         if let Some(stopped) = &mut self.stopped {

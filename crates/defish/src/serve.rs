@@ -88,8 +88,8 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
     // The data directory may have the state of another kind of state machine, such as the key-value store.
     anyhow::ensure!(
         state.reader().read(defish_core::is_own),
-        "this node has the state of another program, and nothing was changed: let StateMachineCommand name that one, or give all \
-         nodes empty data directories"
+        "this node has the state of another program, and nothing was changed: let StateMachineCommand name that one. A file store \
+         needs a new cluster, with other data directories"
     );
     let files_task = for_files.spawn(serve_files(config, state.reader(), pace));
     // Stays `Ok` after a signal. If the task ends first, this gets its error (inner) or its panic (outer).

@@ -150,7 +150,7 @@ impl EventLog {
         };
         error!(
             "[MEMBER] [COLLISION] another process runs under this node's id {node_id} at {other}, \
-             with {which}. Stop one of them, and delete the data directory that was copied"
+             with {which}. Both log this line. Stop the clone, and move its data directory elsewhere. Keep that of the original"
         );
     }
 

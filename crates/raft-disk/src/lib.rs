@@ -238,7 +238,7 @@ pub use thread::{
     SubmitError,
 };
 
-/// The last sentence of a message that tells an operator to empty or delete a data directory. The log and the state come back from
-/// other nodes, but the folder `files` may have the last copy of a file.
-pub const KEEP_FILES: &str =
-    "Whenever you empty a data directory, keep the folder `files` of the file store";
+/// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
+/// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.
+pub const KEEP_FILES: &str = "Whenever you empty a data directory, keep the folder `files` of the file store. Move the rest elsewhere, and \
+    delete it only when the cluster serves your data: it may be the last copy";

@@ -75,7 +75,8 @@ pub enum RestoreError {
     /// The data directory is that of a node that has run, or that is to be restored already.
     #[error(
         "{path} is in the way: a snapshot is restored into the data directory of a node that has \
-         never run. Name another one, or remove what is in this one"
+         never run. Name another one, or move what is in this one elsewhere, and keep it: it may have newer writes than the snapshot. \
+         Leave the folders `files` and `secure` where they are"
     )]
     InTheWay {
         /// What was found.

@@ -45,6 +45,10 @@ use raft_core::{Boot, Entry, Index, Position, Term, Time, Versions, test_injects
 
 pub use snapshots::{Fetch, SNAPSHOT_BACKOFF, Taking, apply_state_behind, check_fetched};
 
+/// Ends the advice for a state machine whose state does not fit the log. The log is intact, and may be the only one.
+pub const EMPTY_STATE: &str = "an empty state: stop the node, and move only the folder of the state machine elsewhere (usually \
+    DATADIR/state-machine). The node builds the state anew from its log";
+
 /// First and longest wait between two attempts to reach the state machine.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
@@ -482,8 +486,7 @@ impl Commits {
             Some(_) if test_injects_bug!(OtherHistoryTaken) => Stage::Ready(epoch),
             Some(log_term) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {log_term} there: its \
-                 state is of another history. Give it an empty data directory. Whenever you empty a data directory, keep the \
-                 folder `files` of the file store"
+                 state is of another history. Start it with {EMPTY_STATE}"
             ))),
             None => Stage::Over(Over::Unreachable(format!(
                 "entry {index} cannot be read to compare"

@@ -1,6 +1,5 @@
 //! All reasons to refuse a call, with their gRPC status.
 
-use raft_disk::KEEP_FILES;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -52,7 +51,7 @@ pub enum Refusal {
     #[error(
         "this state belongs to cluster {bound:032x}, and the daemon belongs to cluster \
          {given:032x}: point the daemon at its own state machine, or start this one with an empty \
-         data directory. {KEEP_FILES}"
+         state. For that, move only its own folder elsewhere (usually DATADIR/state-machine)"
     )]
     OtherCluster {
         /// The cluster of the state.

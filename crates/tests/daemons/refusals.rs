@@ -133,8 +133,9 @@ fn a_data_directory_whose_folders_are_of_two_nodes_is_refused_with_both_ids() {
             format!(
                 "raft cannot start: member says that this node is {member_id}, but {} says {raft_id}: the two \
                  folders are of different nodes. Put back the one that belongs here, or remove the whole data \
-                 directory to begin as a new node. Whenever you empty a data directory, keep the folder `files` of the file store",
-                identity.display()
+                 directory to begin as a new node. {}",
+                identity.display(),
+                raft_disk::KEEP_FILES
             )
         );
         assert_eq!(output.status.code(), Some(1));

@@ -148,8 +148,12 @@ fn at_our_port(
 
 /// What a person must know if the other cluster has replaced this one.
 const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: what is written to one of them is \
-    missing in the other. Choose one. On each node of the other, save what you need (raft-client snapshot save), \
+    missing in the other. Choose one. On each node of the one that you give up, save what you need (raft-client snapshot save), \
     stop it, delete its data directory and start it: it joins";
+
+/// Nodes that have lost their disks may have founded an empty cluster. Then the node without a leader has the only data.
+const LAST_SURVIVOR: &str = "Do that only if you do not need the data of that node's cluster. If you do, run `raft-client recover` on \
+    that node instead";
 
 /// Reacts to the other clusters that a search has `found`, where there should be only the cluster `ours`. Raises an alarm about the
 /// most serious one, or clears the alarm. Returns whether there is such an alarm.
@@ -238,11 +242,12 @@ fn advice(meeting: Meeting, is_led: bool) -> String {
         }
         (Meeting::Unled, true) => format!(
             "the other one has no leader that a majority follows. Start its other nodes; or, if they are gone for \
-             good, stop the node there, delete its data directory and start it again, and it joins this cluster. {KEEP_FILES}"
+             good, stop the node there, delete its data directory and start it again, and it joins this cluster. \
+             {LAST_SURVIVOR}. {KEEP_FILES}"
         ),
         (_, false) => format!(
             "this one has no leader. Start its other nodes; or, if they are gone for good, stop this node, delete \
-             its data directory and start it again, and it joins the other cluster. {KEEP_FILES}"
+             its data directory and start it again, and it joins the other cluster. {LAST_SURVIVOR}. {KEEP_FILES}"
         ),
         (Meeting::GivesWay, true) => {
             "this one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
@@ -251,7 +256,7 @@ fn advice(meeting: Meeting, is_led: bool) -> String {
             "the other one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
         }
         (Meeting::Both, true) => format!(
-            "both hold entries of clients, so neither gives way. Choose one. On each node of the other, save what \
+            "both hold entries of clients, so neither gives way. Choose one. On each node of the one that you give up, save what \
              you need (raft-client snapshot save), stop it, delete its data directory and start it: it joins. {KEEP_FILES}"
         ),
     }

@@ -7,8 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_core::ClusterId;
-use raft_disk::KEEP_FILES;
-use raft_node::commits::{BatchFailure, Over};
+use raft_node::commits::{BatchFailure, EMPTY_STATE, Over};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -176,8 +175,8 @@ fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
         .map_err(|error| Over::Unusable(error.to_string()))?;
     match theirs {
         Some(theirs) if theirs != cluster.0 => Err(Over::Unusable(format!(
-            "its state belongs to cluster {}, and this node to cluster {cluster}: give it an empty \
-             data directory. {KEEP_FILES}",
+            "its state belongs to cluster {}, and this node to cluster {cluster}: if it is this node's state machine, start it with \
+             {EMPTY_STATE}",
             ClusterId(theirs)
         ))),
         _ => Ok(()),
