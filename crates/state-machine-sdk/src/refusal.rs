@@ -51,7 +51,8 @@ pub enum Refusal {
     #[error(
         "this state belongs to cluster {bound:032x}, and the daemon belongs to cluster \
          {given:032x}: point the daemon at its own state machine, or start this one with an empty \
-         state. For that, move only its own folder elsewhere (usually DATADIR/state-machine)"
+         state. For that, stop the node, and move only the folder of the state machine elsewhere (usually \
+         DATADIR/state-machine). The node builds the state anew from its log"
     )]
     OtherCluster {
         /// The cluster of the state.

@@ -177,7 +177,7 @@ impl Restore {
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
              cluster. Then start the others with empty data directories: they join. Sessions of the old \
              cluster have expired. When it runs, save a new snapshot: a second restore of this one would give out the same lock \
-             tokens again. {KEEP_FILES}",
+             tokens again. {KEEP_FILES}. In a secure cluster, also leave the folder `secure` in its place",
             as_of(&info),
             self.data.join(RESTORE_FILE).display()
         );

@@ -148,12 +148,16 @@ fn at_our_port(
 
 /// What a person must know if the other cluster has replaced this one.
 const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: what is written to one of them is \
-    missing in the other. Choose one. On each node of the one that you give up, save what you need (raft-client snapshot save), \
-    stop it, delete its data directory and start it: it joins";
+    missing in the other";
 
-/// Nodes that have lost their disks may have founded an empty cluster. Then the node without a leader has the only data.
-const LAST_SURVIVOR: &str = "Do that only if you do not need the data of that node's cluster. If you do, run `raft-client recover` on \
-    that node instead";
+/// The advice when two clusters have data. A node that is emptied while others of its cluster run may join these again.
+const CHOOSE_ONE: &str = "Choose one. Save what you need of the one that you give up (raft-client snapshot save), and stop all its \
+    nodes. Then empty their data directories and start them: they join";
+
+/// The advice for a cluster without a leader. Nodes that have lost their disks may have founded the other one, which is then empty.
+const WITHOUT_LEADER: &str = "Start its other nodes. If they are gone for good, its last node may have the only copy of its data. To \
+    keep them, run `raft-client recover` with that node as the only endpoint. To give them up, stop that node, empty its data \
+    directory and start it again";
 
 /// Reacts to the other clusters that a search has `found`, where there should be only the cluster `ours`. Raises an alarm about the
 /// most serious one, or clears the alarm. Returns whether there is such an alarm.
@@ -223,7 +227,7 @@ fn update_alarm(
         let report = found.others.get(address);
         let has_replaced_us = report.is_some_and(|report| replaced_by(shared, report).is_some());
         match has_replaced_us {
-            true => format!("{here}, {AFTER_RECOVERY}. {KEEP_FILES}"),
+            true => format!("{here}, {AFTER_RECOVERY}. {CHOOSE_ONE}. {KEEP_FILES}"),
             false => format!("{here}: {}", advice(*meeting, is_led)),
         }
     });
@@ -241,14 +245,9 @@ fn advice(meeting: Meeting, is_led: bool) -> String {
             "neither has a leader that a majority follows. Start the other nodes of the one that you want to keep".to_owned()
         }
         (Meeting::Unled, true) => format!(
-            "the other one has no leader that a majority follows. Start its other nodes; or, if they are gone for \
-             good, stop the node there, delete its data directory and start it again, and it joins this cluster. \
-             {LAST_SURVIVOR}. {KEEP_FILES}"
+            "the other one has no leader that a majority follows. {WITHOUT_LEADER}, and it joins this cluster. {KEEP_FILES}"
         ),
-        (_, false) => format!(
-            "this one has no leader. Start its other nodes; or, if they are gone for good, stop this node, delete \
-             its data directory and start it again, and it joins the other cluster. {LAST_SURVIVOR}. {KEEP_FILES}"
-        ),
+        (_, false) => format!("this one has no leader. {WITHOUT_LEADER}, and it joins the other cluster. {KEEP_FILES}"),
         (Meeting::GivesWay, true) => {
             "this one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
         }
@@ -256,8 +255,7 @@ fn advice(meeting: Meeting, is_led: bool) -> String {
             "the other one holds no entry of a client, and gives way by itself. Nothing is to be done".to_owned()
         }
         (Meeting::Both, true) => format!(
-            "both hold entries of clients, so neither gives way. Choose one. On each node of the one that you give up, save what \
-             you need (raft-client snapshot save), stop it, delete its data directory and start it: it joins. {KEEP_FILES}"
+            "both hold entries of clients, so neither gives way. {CHOOSE_ONE}. {KEEP_FILES}"
         ),
     }
 }

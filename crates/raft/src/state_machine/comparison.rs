@@ -303,7 +303,7 @@ impl Comparison {
                 "the state machines of this node and of {} differ {difference}. No majority of the voters \
                  agrees, so nobody can say which state is right. If that stays so while all voters run, correct \
                  the program, and then give the nodes, one after the other, an empty data directory. Save a snapshot first, wait each time \
-                 for `raft-client health --votes --or-spare`, and never empty the only voter. {KEEP_FILES}",
+                 until that node has caught up and the voters are complete, and never empty the only voter. {KEEP_FILES}",
                 self.shared.name_of(other)
             );
             self.shared.alarm(TORN_ALARM, Some(sentence));

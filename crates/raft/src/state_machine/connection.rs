@@ -175,7 +175,7 @@ fn check(hello: &pb::HandshakeReply, cluster: ClusterId) -> Result<(), Over> {
         .map_err(|error| Over::Unusable(error.to_string()))?;
     match theirs {
         Some(theirs) if theirs != cluster.0 => Err(Over::Unusable(format!(
-            "its state belongs to cluster {}, and this node to cluster {cluster}: if it is this node's state machine, start it with \
+            "its state belongs to cluster {}, and this node to cluster {cluster}. If it is this node's state machine, start it with \
              {EMPTY_STATE}",
             ClusterId(theirs)
         ))),
