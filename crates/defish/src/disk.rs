@@ -122,6 +122,10 @@ impl Disk {
         let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+        let ids = ids_in(&folder.join("parts")).with_context(name)?;
+        // If the mark is damaged or cut off, nobody knows whose the parts are. So no cluster may take them for its own garbage.
+        let cluster = hex_simd::decode_to_vec(cluster).ok();
+        let cluster = cluster.filter(|it| !it.is_empty() || ids.is_empty());
         let has_sync_failed = folder.join(SYNC_FAILED).exists();
         // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
         // harm, and the store still serves its parts.
@@ -140,8 +144,8 @@ impl Disk {
         Ok(Disk {
             folder: folder.to_owned(),
             id,
-            cluster: hex_simd::decode_to_vec(cluster).unwrap_or_default(),
-            ids: Mutex::new(ids_in(&folder.join("parts")).with_context(name)?),
+            cluster: cluster.unwrap_or(MIXED.to_vec()),
+            ids: Mutex::new(ids),
             // The ids of new parts, for the repair task.
             arrived: Mutex::default(),
             has_new_damage: AtomicBool::default(),
@@ -820,6 +824,16 @@ mod tests {
         let refused = Disk::open(folder.path()).unwrap().start_in_cluster(b"new");
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("make the disk writable"), "{refused}");
+    }
+
+    #[test]
+    fn parts_under_a_damaged_mark_belong_to_no_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(Disk::open(folder.path()).unwrap().path(1), "meow").unwrap();
+        for mark in ["07 6f6c6", "07 6f6x64\n", "07 ", "07"] {
+            fs::write(folder.path().join("mark"), mark).unwrap();
+            assert_eq!(Disk::open(folder.path()).unwrap().cluster, MIXED, "{mark}");
+        }
     }
 
     #[test]
