@@ -55,6 +55,9 @@ const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 /// The least time between two lines of [`Disk::log_failure`].
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(300);
 
+/// The keeper takes a copy that is unread for 50 years for damaged, and checks it before other work. A wrong clock must not cause that.
+const UNREAD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
 
@@ -290,12 +293,11 @@ impl Disk {
     pub fn list(&self, ids: RangeInclusive<u64>, most: usize) -> Vec<OnDisk> {
         let copied = |(id, date): (&u64, &Option<SystemTime>)| (*id, *date);
         let ids = Ids::from_iter(locked(&self.ids).range(ids).take(most).map(copied));
-        // A clock that was years ahead must not put the next check off for years.
-        let age = |date: SystemTime| date.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        let now = SystemTime::now();
         let part = |(id, date): (u64, Option<SystemTime>)| {
             let of_file = fs::metadata(self.path(id)).and_then(|it| it.modified());
             // One that cannot be asked for is to be read now.
-            let unread = of_file.map_or(Duration::MAX, |it| age(date.unwrap_or(it)));
+            let unread = of_file.map_or(Duration::MAX, |it| unread_for(date.unwrap_or(it), now));
             OnDisk { id, unread }
         };
         ids.into_iter().map(part).collect()
@@ -501,6 +503,17 @@ impl Disk {
     }
 }
 
+/// For how long a part counts as unread, if the date of its last check is `checked`. Either date may come from a wrong clock.
+fn unread_for(checked: SystemTime, now: SystemTime) -> Duration {
+    // See `Disk::note_suspect`. This must also work while the clock says 1970.
+    if checked == SystemTime::UNIX_EPOCH {
+        return Duration::MAX;
+    }
+    // A clock that was years ahead must not put the next check off for years.
+    let age = now.duration_since(checked);
+    age.unwrap_or_else(|ahead| ahead.duration()).min(UNREAD_MAX)
+}
+
 /// How many bytes a file system has in all, and how many count as free.
 ///
 /// Each part needs an inode, and ext4 has only one for each 16 KiB. So small files use up the inodes long before the bytes, and then
@@ -695,6 +708,15 @@ mod tests {
             disk.list(1..=1, 1)[0].unread >= interval
         });
         assert_eq!(is_due, [false, true]);
+    }
+
+    #[test]
+    fn a_clock_that_says_1970_neither_hides_damage_nor_invents_it() {
+        let (suspect, today) = (SystemTime::UNIX_EPOCH, SystemTime::now());
+        let after_boot = suspect + Duration::from_secs(60);
+        assert_eq!(unread_for(suspect, after_boot), Duration::MAX);
+        assert_eq!(unread_for(today, after_boot), UNREAD_MAX);
+        assert_eq!(unread_for(after_boot, today), UNREAD_MAX);
     }
 
     #[tokio::test]
