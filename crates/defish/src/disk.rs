@@ -49,6 +49,9 @@ use crate::{hex, locked};
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
+/// So many calls of [`Disk::run`] have a thread at the same time. That is half of Tokio's threads, so uploads get the others.
+const RUNNING_MAX: usize = 256;
+
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 
@@ -93,6 +96,8 @@ pub struct Disk {
     to_store: Sender<WholePart>,
     /// See [`ARRIVING_MAX`].
     arriving: Arc<Semaphore>,
+    /// See [`RUNNING_MAX`].
+    running: Arc<Semaphore>,
     /// The ids of all parts whose names are synced.
     ids: Mutex<Ids>,
     /// Those that have come since somebody asked.
@@ -155,6 +160,7 @@ impl Disk {
             probe: Probe::start(folder.join("mark")),
             to_store,
             arriving: Arc::new(Semaphore::new(ARRIVING_MAX)),
+            running: Arc::new(Semaphore::new(RUNNING_MAX)),
             write_failed: Mutex::new(has_sync_failed.then(Instant::now)),
             failure_logged: Mutex::default(),
             lock,
@@ -230,8 +236,13 @@ impl Disk {
         self: &Arc<Disk>,
         work: impl FnOnce(&Disk) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let disk = self.clone();
-        spawn_blocking(move || work(&disk)).await?
+        // Callers wait here, and not in Tokio's queue: that has no limit, and keeps the work of those who have given up.
+        let (disk, permit) = (self.clone(), self.running.clone().acquire_owned().await);
+        let running = spawn_blocking(move || {
+            let _permit = permit;
+            work(&disk)
+        });
+        running.await?
     }
 
     /// Reads some bytes of a part. The caller checks them: it has the checksums from the log.
@@ -618,6 +629,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use defish_core::keeper::Pace;
+    use futures_util::FutureExt as _;
 
     use super::*;
 
@@ -717,6 +729,20 @@ mod tests {
         assert_eq!(unread_for(suspect, after_boot), Duration::MAX);
         assert_eq!(unread_for(today, after_boot), UNREAD_MAX);
         assert_eq!(unread_for(after_boot, today), UNREAD_MAX);
+    }
+
+    #[tokio::test]
+    async fn work_that_was_given_up_does_not_pile_up_before_a_disk_that_hangs() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let busy = Arc::new(Mutex::new(()));
+        let _hangs = locked(&busy);
+        for _ in 0..2 * RUNNING_MAX {
+            let busy = busy.clone();
+            let work = disk.run(move |_| Ok(busy.lock().is_ok()));
+            assert!(tokio::task::unconstrained(work).now_or_never().is_none());
+        }
+        assert_eq!(Arc::strong_count(&busy) - 1, RUNNING_MAX);
     }
 
     #[tokio::test]
