@@ -42,6 +42,9 @@ const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 /// A store reports once in a minute. A report that is so much older than another one says nothing about the present.
 const REPORT_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 
+/// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
+const CLOCK_ERROR_MAX_MS: u64 = 15 * 60 * 1000;
+
 /// All of it.
 #[derive(Debug, Serialize)]
 pub struct Health {
@@ -107,6 +110,7 @@ impl Health {
     /// the counts of copies. `stores` has the last status report of each *store* (a node's folder of file bytes), with the stores that
     /// it could not reach (`missing`). `copies_short` in the result counts the copies that are missing or unreachable.
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
+        let stores = &without_future_dates(stores, now * 1000);
         // A report is trusted unless it is old, or a later one calls its sender unreachable. A store is *away* if most trusted reports
         // of the others miss it.
         let trusted_reports = witnesses(stores, index.first);
@@ -252,6 +256,20 @@ fn repair_seconds(index: &model::Index, short: u64, takers: usize) -> u64 {
         _ => Pace::default().walk_if_holders_lack(index).as_secs(),
     };
     waiting + copying.ceil() as u64
+}
+
+/// After `raft-client set-date`, the last report of a dead store can have a date in the future, and would overrule all newer ones. So it
+/// is made very old, if another report shows that the log's date is about `now_ms`. Otherwise the clock of this machine may be wrong.
+fn without_future_dates(stores: &[Store], now_ms: u64) -> Vec<Store> {
+    let is_recent = |it: &Store| it.heard > 0 && it.heard.abs_diff(now_ms) <= REPORT_AGE_MAX_MS;
+    let is_clock_right = stores.iter().any(is_recent);
+    let mut stores = stores.to_vec();
+    for store in &mut stores {
+        if is_clock_right && store.heard > now_ms + CLOCK_ERROR_MAX_MS {
+            store.heard = 1; // 0 would mean that it has no date.
+        }
+    }
+    stores
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
@@ -596,6 +614,8 @@ mod tests {
         stores[1..]
             .iter_mut()
             .for_each(|it| it.heard += 2 * SILENCE_MAX_MS);
+        // The clock of this machine is behind all reports.
+        stores[0].heard = SILENCE_MAX_MS / 2;
         let look = Health::at(0, &index, &stores).look;
         assert!(
             look.len() == 1 && look[0].contains("has not reported"),
@@ -603,6 +623,17 @@ mod tests {
         );
         let later = Health::at(4 * SILENCE_MAX_MS / 1000, &index, &stores);
         assert_eq!(later.look.len(), 5, "all are silent");
+    }
+
+    #[test]
+    fn a_store_that_died_before_the_date_was_set_back_is_away() {
+        let (index, mut stores) = five(&[1]);
+        let now_ms = 2 * SILENCE_MAX_MS;
+        stores.iter_mut().for_each(|it| it.heard += now_ms);
+        stores[0].heard += 24 * SILENCE_MAX_MS;
+        let health = Health::at(now_ms / 1000, &index, &stores);
+        assert!(health.stores[0].is_away, "{health:?}");
+        assert_eq!((health.copies_short, health.look.len()), (600, 1));
     }
 
     #[test]
