@@ -338,11 +338,21 @@ impl Ticket {
         self.close_unless_used();
         let send = || self.index.put_entry(self.id, order.clone());
         let answer = until_known(DOUBT_DEADLINE, None, send).await;
-        self.must_be_closed = match &answer {
+        self.note_answer(&answer);
+        expect_kind(answer?)
+    }
+
+    fn note_answer(&mut self, answer: &IndexResult) {
+        self.must_be_closed = match answer {
             Err(IndexError::Refused(refusal)) => !refusal.uses_up_ticket(),
             other => other.is_err(),
         };
-        expect_kind(answer?)
+        // The kept tickets have probably ended, too: the clock of a machine stands still while it is suspended.
+        if answer.as_ref().is_err_and(|it| it.is(Why::TicketEnded))
+            && let Ok(mut kept) = self.index.tickets.try_lock()
+        {
+            *kept = None;
+        }
     }
 
     /// Renews the ticket now and then, as long as somebody waits for this: beside a long upload.
@@ -446,6 +456,20 @@ mod tests {
     fn unwritten() -> Result<Reply, IndexError> {
         let why = "an election".to_owned();
         Err(ClientError::NoLeader(why).into())
+    }
+
+    #[tokio::test]
+    async fn kept_tickets_are_dropped_when_one_has_ended() {
+        // Nothing is sent.
+        let client = raft_client("127.0.0.1", Credentials::default()).unwrap();
+        let index = Arc::new(IndexClient::new(client, None));
+        *index.tickets.lock().await = Some((1..TICKETS, Instant::now()));
+        for (why, are_kept) in [(Why::Other, true), (Why::TicketEnded, false)] {
+            let mut ticket = index.ticket().await.unwrap();
+            ticket.note_answer(&Err(IndexError::Refused(Refusal::new(why, ""))));
+            ticket.must_be_closed = false;
+            assert_eq!(index.tickets.lock().await.is_some(), are_kept);
+        }
     }
 
     #[test]
