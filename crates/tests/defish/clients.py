@@ -175,6 +175,7 @@ def conditions():
     for method in ("PUT", "DELETE"):
         for status, header, value in [
             (412, "If-Unmodified-Since", past),
+            (412, "If-Unmodified-Since", "yesterday"),
             (412, "If-None-Match", f'"0", {etag}'),
             (412, "If-Match", '"0", "1"'),
             (400, "If-Match", '""'),
@@ -183,6 +184,7 @@ def conditions():
         ]:
             assert send(method, "/one/dated", {header: value}) == status, (method, header, value)
     assert body(other.get_object(Bucket="one", Key="dated")) == b"old"
+    assert [send("GET", "/one/dated", {"If-Unmodified-Since": date}) for date in (past, "yesterday")] == [412, 200]
     assert send("PUT", "/one/dated", {"If-Match": f'"0", {etag}'}, b"new") == 200
     assert send("PUT", "/one/dated", {"If-Unmodified-Since": future}, b"newer") == 200
     assert send("DELETE", "/one/dated", {"If-Unmodified-Since": future}) == 204

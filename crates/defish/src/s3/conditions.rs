@@ -61,7 +61,10 @@ impl<'a> Conditions<'a> {
     /// # Errors
     /// 412 if If-Match or If-Unmodified-Since fails; 304 if If-None-Match or If-Modified-Since shows that the client has the file.
     pub fn check_read(&self, file: &File) -> S3Result<()> {
-        let has_changed = matches(file, self.if_match, self.if_unmodified_since) == Some(false);
+        // A download ignores a date that is not valid, as RFC 9110 says. A request that writes is refused, to be safe.
+        let counts = |date: &&str| self.is_source || parse_http_date(date).is_ok();
+        let since = self.if_unmodified_since.filter(counts);
+        let has_changed = matches(file, self.if_match, since) == Some(false);
         let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true);
         // For a server-side copy, S3 answers 412 in the place of 304.
         if has_changed || client_has_it && self.is_source {
