@@ -18,7 +18,9 @@ use config::Config;
 use wire::listen::Port;
 use wire::raft::NodeReference;
 use wire::tls::newcomers::Secrets;
-use wire::tls::{ClientConfig, Identity, SECURED_FILE, TlsError, believing, heard_plain_text};
+use wire::tls::{
+    ClientConfig, Identity, SECURED_FILE, TlsError, UNTIL_CLOSED, believing, heard_plain_text,
+};
 
 /// How often the files are read.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -43,7 +45,7 @@ impl Security {
     pub fn read(config: &Config, node: &NodeReference, ip: IpAddr) -> Result<Security> {
         let mut security = Security::default();
         security.load_certificate(config, node, ip)?;
-        security.is_tls_only = security.has_plain_text_ended(config);
+        security.is_tls_only = security.identity().is_some() && !heard_plain_text(&config.data_dir);
         Ok(security)
     }
 
@@ -64,10 +66,6 @@ impl Security {
     /// How clients and stores call this port.
     pub fn scheme(&self) -> &'static str {
         if self.is_tls_only { "https" } else { "http" }
-    }
-
-    fn has_plain_text_ended(&self, config: &Config) -> bool {
-        self.identity().is_some() && !heard_plain_text(&config.data_dir)
     }
 
     /// Issues this node's TLS certificate for the S3 port, from the cluster's keys that the Raft daemon keeps in the data directory. A
@@ -123,13 +121,16 @@ impl Security {
                 None => loaded?,
             }
             // `raft` writes this file a moment after the first certificate, and again when plain text ends.
-            let is_noted = config.data_dir.join(SECURED_FILE).exists();
+            let Ok(note) = std::fs::read(config.data_dir.join(SECURED_FILE)) else {
+                continue; // An error, such as a lack of file descriptors, says nothing about the cluster.
+            };
+            let has_ended = self.identity().is_some() && note != UNTIL_CLOSED.as_bytes();
             anyhow::ensure!(
-                self.is_tls_only || !is_noted || !self.has_plain_text_ended(config),
+                self.is_tls_only || !has_ended,
                 "the cluster is secure from now on: the file store begins again, and hears only clients that call https://"
             );
             anyhow::ensure!(
-                !self.is_tls_only || self.has_plain_text_ended(config),
+                !self.is_tls_only || has_ended,
                 "plain text is still allowed: the file store begins again, and hears clients that call http://, too"
             );
         }
