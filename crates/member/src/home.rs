@@ -257,7 +257,7 @@ impl Home {
 
     /// Whether an earlier start has heard that all members seal their gossip (rule: sealed gossip).
     pub fn all_seal(&self) -> bool {
-        self.folder().join(ALL_SEAL).exists()
+        config::may_exist(&self.folder().join(ALL_SEAL))
     }
 
     /// Remembers that all members seal their gossip.

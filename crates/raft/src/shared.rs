@@ -311,7 +311,7 @@ impl DaemonState {
         // Only a node that is about to join may do without its certificate. Any other one that has lost it would speak plain
         // text, and believe it.
         let secrets = Secrets::read(&config.data_dir, "")?;
-        if secrets.is_some() && !config.data_dir.join(SECURED_FILE).exists() {
+        if secrets.is_some() && !config::may_exist(&config.data_dir.join(SECURED_FILE)) {
             note_plain_text(&config.data_dir, false);
         }
         DaemonState::with_secrets(secrets, id, boot, config, addresses)

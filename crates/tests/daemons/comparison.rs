@@ -310,6 +310,15 @@ fn a_state_that_went_astray_comes_back_with_that_of_another_node() {
 
 #[test]
 fn a_state_that_went_astray_answers_nobody_after_a_restart() {
+    restart_in_quarantine(|_| ());
+}
+
+#[test]
+fn a_damaged_mark_does_not_end_a_quarantine() {
+    restart_in_quarantine(|mark| std::fs::write(mark, [0; 40]).unwrap());
+}
+
+fn restart_in_quarantine(change_mark: fn(&std::path::Path)) {
     let mut three = Three::of(Silent::new);
     let leader = leader_of(&three.cluster);
     let astray = three.others(leader)[0];
@@ -324,6 +333,7 @@ fn a_state_that_went_astray_answers_nobody_after_a_restart() {
         .cluster
         .eventually("it is written down", SOON, |_| mark.exists().then_some(()));
     three.cluster.kill_process(astray, Process::Raft);
+    change_mark(&mark);
     three.cluster.start_process(astray, Process::Raft);
     let first = three
         .cluster

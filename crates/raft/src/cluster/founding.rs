@@ -212,7 +212,8 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
 fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts {
     let config = &shared.config;
     // A join token or a certificate shows that the node is meant for an existing cluster.
-    let is_to_join = !config.join_token.is_empty() || config.data_dir.join(NODE_FILE).exists();
+    let is_to_join =
+        !config.join_token.is_empty() || config::may_exist(&config.data_dir.join(NODE_FILE));
     // Only an introducer (a seed node) may found a cluster, or a node that is configured to run alone.
     let is_introducer = is_told_to_found || (!is_to_join && config.introducer);
     let may_found_alone = config.found_alone && (is_told_to_found || !is_to_join);
@@ -224,7 +225,7 @@ fn facts_at_start(shared: &DaemonState, is_told_to_found: bool) -> FoundingFacts
     }
     // An earlier cluster of this node dissolved itself in favour of another cluster. The node then first waits for that one.
     // So does a node that has given up its id: it may have begun alone, and its cluster has grown since.
-    let had_other_id = config.found_alone && config.data_dir.join(RETIRED_FILE).exists();
+    let had_other_id = config.found_alone && config::may_exist(&config.data_dir.join(RETIRED_FILE));
     if had_other_id || !locked(&shared.others.ended).is_empty() {
         facts.see_earlier_cluster();
     }

@@ -64,7 +64,7 @@ pub async fn wait(
     // `serve_during` is not used here: it contacts the gossip daemon, which would advertise this node to the others as running.
     let server = service.serve(rpc).await?;
     let wanted_back = async {
-        while marker.exists() {
+        while config::may_exist(marker) {
             tokio::time::sleep(WANTED_INTERVAL).await;
         }
         // Gives up the old id, so that the node restarts and joins as a new one.

@@ -113,6 +113,13 @@ pub async fn write(shared: &DaemonState, cluster: ClusterId, index: Index) {
     }
 }
 
+/// What [`write()`] has written. `None`: the file is damaged, or cannot be read.
+async fn read(shared: &DaemonState) -> Option<(ClusterId, Index)> {
+    let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
+    let (cluster, index) = content.split_once(' ')?;
+    Some((cluster.parse().ok()?, index.parse().ok()?))
+}
+
 /// The state is not in doubt any more.
 pub async fn forget(shared: &DaemonState) {
     // Mostly there is no such file.
@@ -123,13 +130,15 @@ pub async fn forget(shared: &DaemonState) {
 /// restart, it must still not answer clients. A marker file records that as `<cluster id> <index>`, with the last entry whose result
 /// may be wrong. Returns that index, or `None` if there is no quarantine to resume.
 pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
-    let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
-    let (its_cluster, index) = content.split_once(' ')?;
-    // A file of another cluster does not count.
-    let index = index
-        .parse()
-        .ok()
-        .filter(|_| its_cluster == cluster.to_string())?;
+    if !config::may_exist(&path(shared)) {
+        return None;
+    }
+    let index = match read(shared).await {
+        Some((its_cluster, _)) if its_cluster != cluster => return None,
+        Some((_, index)) => index,
+        // The result of any entry may be wrong.
+        None => shared.core().last,
+    };
     // Learners count: voters that have stopped become learners, and bring the right state when they return.
     if shared.recovery_promise().is_some() || shared.core().latest.members().len() < 2 {
         return None; // In a disaster recovery, or without any other member, this node cannot get a better state.
