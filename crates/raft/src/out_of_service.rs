@@ -91,19 +91,7 @@ impl OutOfService {
         // Renews the TLS certificate, which may have expired while the node was down.
         let certificate = wire::task::spawn(certificates::keep(shared.clone()));
         let rpc = self.serve(&listeners.rpc).await?;
-        // The socket is cloned, because the daemon uses it again when it goes into service.
-        let web = TcpListener::from_std(listeners.web.try_clone()?)?;
-        let this = self.clone();
-        // The readiness check always fails, with the current reason. `level` lets a web request change the log level.
-        let not_ready = move || std::future::ready(Some(locked(&this.why).clone()));
-        let pages = http::router(
-            shared.clone(),
-            self.clone(),
-            not_ready,
-            listeners.level.clone(),
-        );
-        let closing = self.closing.clone().cancelled_owned();
-        let web = wire::task::spawn(shared.ports.web.clone().serve(web, pages, closing));
+        let web = self.serve_web(listeners)?;
         let result = tokio::select! {
             result = work => result,
             ending = shared.wait_for_ending() => match ending {
@@ -116,6 +104,19 @@ impl OutOfService {
         self.close(rpc).await;
         self.close(web).await;
         result
+    }
+
+    /// Starts a task that serves the web port, until [`OutOfService::close`].
+    fn serve_web(self: &Arc<Self>, listeners: &Listeners) -> anyhow::Result<JoinHandle<()>> {
+        // The socket is cloned, because the daemon uses it again when it goes into service.
+        let web = TcpListener::from_std(listeners.web.try_clone()?)?;
+        let (this, level) = (self.clone(), listeners.level.clone());
+        // The readiness check always fails, with the current reason. `level` lets a web request change the log level.
+        let not_ready = move || std::future::ready(Some(locked(&this.why).clone()));
+        let pages = http::router(self.shared.clone(), self.clone(), not_ready, level);
+        let closing = self.closing.clone().cancelled_owned();
+        let port = self.shared.ports.web.clone();
+        Ok(wire::task::spawn(port.serve(web, pages, closing)))
     }
 
     /// Starts a task that serves the port for clients, until [`OutOfService::close`]. Health checks hear "not serving".

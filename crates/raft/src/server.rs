@@ -165,6 +165,14 @@ async fn run_until(
     daemon.serve_until(listeners, shutdown).await
 }
 
+async fn open_ports(config: &Config, level: LevelHandle) -> anyhow::Result<Listeners> {
+    Ok(Listeners {
+        rpc: listen(config, config.rpc_port, "RPCPort").await?,
+        web: listen(config, config.http_port, "HTTPPort").await?,
+        level,
+    })
+}
+
 /// The steps of the start before the log is opened: binds the ports, and locks the data directory. `Continue` has the directory, the
 /// id for a node whose disk is empty, and the listeners. `level` is the handle for changing the log level.
 ///
@@ -189,8 +197,8 @@ async fn prepare(
         }
         // Yes. The node only answers `status` requests, until the marker file is deleted.
         Standing::Out { node, marker } => {
-            let rpc = listen(config, config.rpc_port, "RPCPort").await?;
-            let ending = taken_out::wait(node, &marker, config, &rpc, shutdown).await;
+            let listeners = open_ports(config, level).await?;
+            let ending = taken_out::wait(node, &marker, config, &listeners, shutdown).await;
             return ending.map(Break);
         }
     }
@@ -199,11 +207,7 @@ async fn prepare(
         Some(lost) => Err(lost),
         None => Ok(Directory::open(config)?),
     };
-    let listeners = Listeners {
-        rpc: listen(config, config.rpc_port, "RPCPort").await?,
-        web: listen(config, config.http_port, "HTTPPort").await?,
-        level,
-    };
+    let listeners = open_ports(config, level).await?;
     let directory = match directory_or_lost_log {
         Ok(directory) => directory,
         Err(lost) => {

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::machines::Wire;
 use crate::cluster_more::namespace;
+use crate::robustness::http_of;
 
 const SOON: Duration = Duration::from_secs(10);
 const CHANGES: Duration = Duration::from_secs(20);
@@ -61,6 +62,10 @@ fn who_a_person_takes_out_stays_out_until_it_is_wanted_back() {
         "{:?}",
         status.alarms
     );
+    // Otherwise Kubernetes would restart it again and again.
+    assert!(http_of(&cluster, taken, "GET /livez").contains("200 OK"));
+    let ready = http_of(&cluster, taken, "GET /readyz");
+    assert!(ready.contains(" 503 ") && ready.contains(how), "{ready}");
     let is_shown = |cluster: &Cluster, name: &str| {
         let nodes = cluster.status(leader).unwrap().nodes.into_iter();
         nodes

@@ -8,6 +8,7 @@ use config::Config;
 use raft_core::NodeId;
 use raft_disk::taken_out::{self, Standing};
 
+use crate::clients::listeners::Listeners;
 use crate::limits::WANTED_INTERVAL;
 use crate::logging;
 use crate::node::directory::{self, FOLDER};
@@ -39,13 +40,13 @@ pub async fn come_back(config: Arc<Config>, node: NodeId) -> anyhow::Result<Endi
 }
 
 /// Runs instead of the normal daemon if an operator has removed this node from its cluster, which the file `marker` records. The node
-/// answers only `status` requests on `rpc`, until the operator deletes that file or `shutdown` resolves. Returns how the daemon must
+/// answers only `status` and health checks, until the operator deletes that file or `shutdown` resolves. Returns how the daemon must
 /// end.
 pub async fn wait(
     node: NodeId,
     marker: &Path,
     config: &Arc<Config>,
-    rpc: &std::net::TcpListener,
+    listeners: &Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<Ending> {
     // Log lines now name this node.
@@ -62,7 +63,8 @@ pub async fn wait(
     // Shows the text in the log and in `status`.
     service.say(sentence.clone());
     // `serve_during` is not used here: it contacts the gossip daemon, which would advertise this node to the others as running.
-    let server = service.serve(rpc).await?;
+    let rpc = service.serve(&listeners.rpc).await?;
+    let web = service.serve_web(listeners)?;
     let wanted_back = async {
         while config::may_exist(marker) {
             tokio::time::sleep(WANTED_INTERVAL).await;
@@ -74,6 +76,7 @@ pub async fn wait(
         ending = wanted_back => ending,
         () = shutdown => Ok(Ending::TakenOut(sentence)),
     };
-    service.close(server).await;
+    service.close(rpc).await;
+    service.close(web).await;
     ending
 }
