@@ -252,12 +252,7 @@ impl ClientService {
         match answer {
             // `None`: the driver has dropped the request without an answer.
             Ok(answer) => Ok(Some(answer.map_or(Answer::Unknown, |(answer, _)| answer))),
-            Err(_) => {
-                // The abandoned request stays in the list of waiters. This counts it, so that the list is cleaned when many are
-                // abandoned.
-                self.shared.waiters.gave_up();
-                Ok(None)
-            }
+            Err(_) => Ok(None),
         }
     }
 

@@ -18,13 +18,21 @@ pub type TimedAnswer = (Answer, Instant);
 #[derive(Default)]
 pub struct Waiters {
     waiting: Mutex<waiters::Waiters<oneshot::Sender<TimedAnswer>>>,
-    gave_up: AtomicUsize,
+    /// How many requests have come since those were removed whose clients have gone.
+    new: AtomicUsize,
 }
 
 impl Waiters {
     /// `reply` is answered when the entry at `position` is applied.
     pub fn wait(&self, position: Position, in_session: bool, reply: oneshot::Sender<TimedAnswer>) {
-        locked(&self.waiting).wait(position, in_session, reply);
+        let mut waiting = locked(&self.waiting);
+        // While nothing is applied, requests stay here after their clients have gone. Removing them whenever half of the list is new
+        // costs little, and keeps its length in proportion to those that still wait.
+        if self.new.fetch_add(1, Ordering::Relaxed) * 2 >= waiting.len() {
+            waiting.retain(|reply| !reply.is_closed());
+            self.new.store(0, Ordering::Relaxed);
+        }
+        waiting.wait(position, in_session, reply);
     }
 
     /// The entry at `position` was applied, and came to `answer`. Adds what its requests are to be told to `answers`.
@@ -44,17 +52,6 @@ impl Waiters {
     /// This node no longer leads: see [`waiters::Waiters::stepped_down`].
     pub fn stepped_down(&self, committed: Index) {
         unknown(locked(&self.waiting).stepped_down(committed));
-    }
-
-    /// A client gave up waiting. When half of the requests here have been given up, these are removed. So memory stays
-    /// in proportion to those that still wait.
-    pub fn gave_up(&self) {
-        let mut waiting = locked(&self.waiting);
-        let gave_up = self.gave_up.fetch_add(1, Ordering::Relaxed) + 1;
-        if gave_up * 2 >= waiting.len() {
-            waiting.retain(|reply| !reply.is_closed());
-            self.gave_up.store(0, Ordering::Relaxed);
-        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -150,6 +147,19 @@ impl Drop for Slot<'_> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn requests_of_clients_that_have_hung_up_do_not_pile_up() {
+        let (waiters, (reply, mut answer)) = (Waiters::default(), oneshot::channel());
+        let at = |index| Position { index, term: 1 };
+        waiters.wait(at(1), true, reply);
+        for index in 2..1000 {
+            waiters.wait(at(index), true, oneshot::channel().0);
+        }
+        assert!(locked(&waiters.waiting).len() < 10);
+        waiters.passed(1);
+        assert_eq!(answer.try_recv().unwrap().0, Answer::Unknown);
+    }
 
     #[test]
     fn places_are_limited_by_number_and_bytes_and_are_given_back() {
