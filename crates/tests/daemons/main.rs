@@ -28,6 +28,7 @@ mod robustness;
 mod saving;
 mod secure;
 mod sessions;
+mod slow_dumps;
 mod snapshots;
 mod three_nodes;
 mod throughput;

@@ -16,6 +16,7 @@ mod save;
 mod serve;
 mod state;
 
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -189,7 +190,10 @@ impl Snapshots {
         let snapshots = self.clone();
         wire::task::spawn(async move {
             let (Position { index, term }, began) = (taken.meta.position, Instant::now());
-            match snapshots.write_all(taken, &snapshots.store).await {
+            match snapshots
+                .write_all(taken, &snapshots.store, pending())
+                .await
+            {
                 Ok(info) => {
                     let (bytes, ms) = (info.file_bytes, began.elapsed().as_millis());
                     say!(
@@ -252,8 +256,13 @@ impl Snapshots {
 
     /// Writes a snapshot into `store`, while the state machine streams its chunks (`taken`). `receive_chunks` receives and checks the
     /// chunks, and sends them through a channel to a blocking thread, which writes the file. The file is finished only if both sides
-    /// have succeeded.
-    async fn write_all(&self, taken: Taken, store: &SnapshotStore) -> Result<SnapshotInfo, String> {
+    /// have succeeded. When `given_up` resolves, no more chunks are received.
+    async fn write_all(
+        &self,
+        taken: Taken,
+        store: &SnapshotStore,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<SnapshotInfo, String> {
         let position = taken.meta.position;
         let (store, space) = (store.clone(), self.disk.space.clone());
         // Fail early if not even the size of the last snapshot is free. The real size is unknown, so each chunk is checked again.
@@ -268,7 +277,10 @@ impl Snapshots {
             }
             Ok::<_, String>(writer)
         });
-        let received = receive_chunks(position, taken.first, taken.rest, sender).await;
+        let received = tokio::select! {
+            received = receive_chunks(position, taken.first, taken.rest, sender) => received,
+            () = given_up => Err("nobody waits for the snapshot any more".to_owned()),
+        };
         // `receive_chunks` has dropped the sender, so the thread ends. Wait for it before returning any error.
         let writer = joined(writing).await;
         // After an error, dropping the writer removes the file.

@@ -22,7 +22,7 @@ const FORMAT: &str = "pairs-1";
 
 /// Keys and values, and nothing on any disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Memory(InMemory);
+pub struct Memory(InMemory);
 
 impl StateMachine for Memory {
     fn name(&self) -> &str {

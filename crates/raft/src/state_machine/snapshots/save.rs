@@ -85,8 +85,9 @@ impl Unread {
 /// What a client is sent, part by part.
 pub type SavedParts = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 
-/// A permit for one of the snapshots that clients save, and for one of all that are sent.
-type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+/// A permit for one of the snapshots that clients save, and for one of all that are sent. A thread that reads the file has a clone, because
+/// it goes on when the client has gone.
+type Permits = Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>;
 
 impl Snapshots {
     /// Serves a client that saves a backup. Returns a stream with the file of a snapshot that covers the log at least up to `index`:
@@ -109,7 +110,7 @@ impl Snapshots {
         let mut was_damaged = false;
         let mut reader = loop {
             let position = self.wait_for_snapshot(index, deadline).await?;
-            let error = match self.open_verified(position).await? {
+            let error = match self.open_verified(position, permits.clone()).await? {
                 Ok(reader) => break reader,
                 Err(SnapshotError::Missing(_)) => continue,
                 Err(error) => error,
@@ -163,7 +164,7 @@ impl Snapshots {
         let saving = saving.map_err(overloaded(MAX_SAVES, "saved"))?;
         let sending = self.state.upload_permits.clone().try_acquire_owned();
         let sending = sending.map_err(overloaded(MAX_SNAPSHOT_STREAMS, "sent"))?;
-        Ok((saving, sending))
+        Ok(Arc::new((saving, sending)))
     }
 
     /// A state that differs from that of the other nodes is not given to clients.
@@ -223,9 +224,11 @@ impl Snapshots {
     async fn open_verified(
         &self,
         position: Position,
+        permits: Permits,
     ) -> Result<Result<SnapshotReader, SnapshotError>, CallError> {
         let store = self.store.clone();
         let read = spawn_blocking(move || {
+            let _permits = permits;
             let reader = store.reader(position)?;
             reader.verify()?;
             Ok::<_, SnapshotError>(reader)
@@ -270,7 +273,7 @@ fn for_older_clients(meta: &SnapshotMeta) -> Option<SnapshotMeta> {
 /// Sends the whole file, and then calls `sent`.
 fn send(
     reader: SnapshotReader,
-    (saving, sending): Permits,
+    permits: Permits,
     sent: impl FnOnce() + Send + 'static,
 ) -> SavedParts {
     let (sender, parts) = mpsc::channel(SNAPSHOT_PARTS);
@@ -278,7 +281,7 @@ fn send(
         if matches!(send_parts(&reader, first_part(&reader), &sender), Ok(true)) {
             sent();
         }
-        drop((saving, sending));
+        drop(permits);
     });
     ReceiverStream::new(parts)
 }

@@ -5,13 +5,13 @@
 //! whose programs cannot read the original.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use raft_core::{Index, SessionTable, SnapshotMeta};
 use raft_disk::{
     Disk as _, DiskError, RealDisk, SnapshotError, SnapshotOptions, SnapshotReader, SnapshotStore,
 };
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 use wire::task::spawn_blocking;
 
@@ -29,6 +29,8 @@ pub struct StateRequest {
     /// The name of the file in the data directory. None: the file has no name, and disappears with its reader.
     name: Option<&'static str>,
     reply: oneshot::Sender<Result<SnapshotReader, String>>,
+    /// For the temporary folder. It is weak, so that a request which was given up before it began does not block the next one.
+    permit: Weak<OwnedSemaphorePermit>,
 }
 
 impl StateRequest {
@@ -52,14 +54,15 @@ impl Snapshots {
         name: Option<&'static str>,
     ) -> Result<SnapshotReader, String> {
         // Only one dump at a time, because `dump_request` holds only one request.
-        let permit = self.state.temp_folder_permit.acquire().await;
-        let _permit = permit.map_err(|error| error.to_string())?;
+        let permit = self.state.temp_folder_permit.clone().acquire_owned().await;
+        let permit = Arc::new(permit.map_err(|error| error.to_string())?);
         let (reply, answer) = oneshot::channel();
         // The task that applies entries owns the connection to the state machine. Leave the request for it, and wake it.
         *locked(&self.state.dump_request) = Some(StateRequest {
             at_least,
             name,
             reply,
+            permit: Arc::downgrade(&permit),
         });
         self.state.wake_applier.notify_one();
         let stopping = |_| "this daemon is stopping".to_owned();
@@ -74,11 +77,15 @@ impl Snapshots {
             .filter(|wanted| !wanted.reply.is_closed())
     }
 
-    /// Writes the state that the state machine has begun to send, in a task of its own.
-    pub fn write_state(&self, taken: Taken, wanted: StateRequest) {
+    /// Writes the state that the state machine has begun to send, in a task of its own. That ends early if nobody waits any more.
+    pub fn write_state(&self, taken: Taken, mut wanted: StateRequest) {
+        let Some(permit) = wanted.permit.upgrade() else {
+            return;
+        };
         let snapshots = self.clone();
         wire::task::spawn(async move {
-            let written = snapshots.write_in_temp_folder(taken, wanted.name).await;
+            let _permit = permit;
+            let written = snapshots.write_in_temp_folder(taken, &mut wanted).await;
             let _ = wanted.reply.send(written);
         });
     }
@@ -89,12 +96,13 @@ impl Snapshots {
     async fn write_in_temp_folder(
         &self,
         taken: Taken,
-        name: Option<&'static str>,
+        wanted: &mut StateRequest,
     ) -> Result<SnapshotReader, String> {
-        let data_dir = self.shared.config.data_dir.clone();
+        let (data_dir, name) = (self.shared.config.data_dir.clone(), wanted.name);
         let folder = data_dir.join(STATE_FOLDER);
         let store = joined(spawn_blocking(move || open_temp_store(&folder))).await?;
-        let position = self.write_all(taken, &store).await?.meta.position;
+        let written = self.write_all(taken, &store, wanted.reply.closed()).await?;
+        let position = written.meta.position;
         let open_and_move = move || {
             // Opens the file, and then renames it to `name` within the temporary folder, or unlinks it.
             let reader = store.take_out(position, name)?;
