@@ -43,7 +43,7 @@ pub enum IdentityError {
     /// `member` and `raft` hold different ids: their folders do not belong together.
     #[error(
         "member says that this node is {member}, but {path} says {ours}: the two folders are of \
-         different nodes. Put back the one that belongs here, or remove the whole data directory to \
+         different nodes. Put back the one that belongs here, or empty the data directory to \
          begin as a new node. {KEEP_FILES}"
     )]
     OtherNode {
@@ -57,7 +57,7 @@ pub enum IdentityError {
     /// The log is gone, and with it everything that the node promised.
     #[error(
         "{path} says that this node belongs to cluster {cluster_id}, but its log is gone, and with it \
-         what it promised. Restore the log beside it, or remove the whole data directory to begin as a \
+         what it promised. Restore the log beside it, or empty the data directory to begin as a \
          new node. {KEEP_FILES}"
     )]
     WithoutLog {
@@ -68,7 +68,7 @@ pub enum IdentityError {
     },
     /// There is a log, and no identity.
     #[error(
-        "{path} is missing, although there is a log beside it. Restore the file, or remove the whole \
+        "{path} is missing, although there is a log beside it. Restore the file, or empty the \
          data directory to begin as a new node. {KEEP_FILES}"
     )]
     LogWithoutIdentity {
@@ -98,7 +98,7 @@ pub enum IdentityError {
     },
     /// The file is not what was written.
     #[error(
-        "{path} is damaged: {}. Restore it, or remove the whole data directory to begin as a new node. {KEEP_FILES}",
+        "{path} is damaged: {}. Restore it, or empty the data directory to begin as a new node. {KEEP_FILES}",
         fields::DAMAGED
     )]
     Damaged {

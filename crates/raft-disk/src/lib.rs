@@ -241,4 +241,5 @@ pub use thread::{
 /// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
 /// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.
 pub const KEEP_FILES: &str = "Whenever you empty a data directory, keep the folder `files` of the file store. Move the rest elsewhere, and \
-    delete it only when the cluster serves your data: it may be the last copy";
+    delete it only when the cluster serves your data: it may be the last copy. In a secure cluster, also keep the folder `secure`, or \
+    give the node a new join token";

@@ -132,7 +132,7 @@ fn a_data_directory_whose_folders_are_of_two_nodes_is_refused_with_both_ids() {
             sentence(&output),
             format!(
                 "raft cannot start: member says that this node is {member_id}, but {} says {raft_id}: the two \
-                 folders are of different nodes. Put back the one that belongs here, or remove the whole data \
+                 folders are of different nodes. Put back the one that belongs here, or empty the data \
                  directory to begin as a new node. {}",
                 identity.display(),
                 raft_disk::KEEP_FILES

@@ -177,7 +177,8 @@ impl Restore {
              Now start this node first, as the first introducer or with FoundAlone: it begins a new \
              cluster. Then start the others with empty data directories: they join. Sessions of the old \
              cluster have expired. When it runs, save a new snapshot: a second restore of this one would give out the same lock \
-             tokens again. {KEEP_FILES}. In a secure cluster, also leave the folder `secure` in its place",
+             tokens again. {KEEP_FILES}. The first node of a secure cluster needs secure/authority.pem: if it has none, copy that \
+             of a former voter",
             as_of(&info),
             self.data.join(RESTORE_FILE).display()
         );

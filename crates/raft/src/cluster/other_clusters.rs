@@ -151,8 +151,12 @@ const AFTER_RECOVERY: &str = "which took the place of this one in a recovery: wh
     missing in the other";
 
 /// The advice when two clusters have data. A node that is emptied while others of its cluster run may join these again.
-const CHOOSE_ONE: &str = "Choose one. Save what you need of the one that you give up (raft-client snapshot save), and stop all its \
-    nodes. Then empty their data directories and start them: they join";
+const CHOOSE_ONE: &str = "Choose one. Save what you need of the one that you give up (raft-client snapshot save; the files of a file \
+    store with an S3 client), and stop all its nodes. Then empty their data directories and start them: they join";
+
+/// The advice for a node of the cluster that this one has replaced. A second recovery with that node would be refused.
+const LEFT_OVER: &str = "which this one has replaced in a recovery. That node may have writes that are missing here: its own alarm \
+    says what to do";
 
 /// The advice for a cluster without a leader. Nodes that have lost their disks may have founded the other one, which is then empty.
 const WITHOUT_LEADER: &str = "Start its other nodes. If they are gone for good, its last node may have the only copy of its data. To \
@@ -226,8 +230,10 @@ fn update_alarm(
         );
         let report = found.others.get(address);
         let has_replaced_us = report.is_some_and(|report| replaced_by(shared, report).is_some());
+        let was_replaced = shared.core().latest.predecessors.contains(theirs);
         match has_replaced_us {
             true => format!("{here}, {AFTER_RECOVERY}. {CHOOSE_ONE}. {KEEP_FILES}"),
+            false if was_replaced && *meeting == Meeting::Unled => format!("{here}, {LEFT_OVER}"),
             false => format!("{here}: {}", advice(*meeting, is_led)),
         }
     });
