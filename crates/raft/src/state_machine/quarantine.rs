@@ -136,8 +136,13 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
     let index = match read(shared).await {
         Some((its_cluster, _)) if its_cluster != cluster => return None,
         Some((_, index)) => index,
-        // The result of any entry may be wrong.
-        None => shared.core().last,
+        // The result of any entry may be wrong. If a leader cuts off the end of this log, the quarantine lasts until the log is as long
+        // again, or until the next start.
+        None => {
+            let advice = "cannot be read. If the state is not replaced soon, restart this node";
+            say!(warn, "COMPARE", "{} {advice}", path(shared).display());
+            shared.core().last
+        }
     };
     // Learners count: voters that have stopped become learners, and bring the right state when they return.
     if shared.recovery_promise().is_some() || shared.core().latest.members().len() < 2 {
