@@ -214,7 +214,8 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     troubles.extend(of_other_clusters.into_iter().map(belongs_elsewhere));
     troubles.extend(cluster.nodes_that_do_not_serve());
     troubles.extend(cluster.duplicate_names());
-    troubles.extend(cluster.answers.iter().flat_map(|answer| alarms_of(answer)));
+    // Also those of other clusters: after a recovery, the alarm of an old node says what to do with it.
+    troubles.extend(answers.iter().flat_map(|answer| alarms_of(answer)));
     health_from(troubles, voters, cluster.living(), missing_learners)
 }
 

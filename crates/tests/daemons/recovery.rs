@@ -283,7 +283,11 @@ fn recover_beside_nodes_that_return(cluster: &mut Cluster) {
                 .find(|alarm| alarm.contains("given up for lost"))
         });
         assert!(alarm.contains("an empty data directory"), "{alarm}");
+        let why = cluster.status(old).unwrap().not_serving;
+        assert!(why.contains("because of a recovery"), "{why}");
     }
+    let shown = cluster.says(&["status"]);
+    assert!(shown.contains("given up for lost"), "{shown}");
 }
 
 #[test]

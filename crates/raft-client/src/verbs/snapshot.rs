@@ -128,7 +128,7 @@ impl Save {
         if self.stale {
             sentence += &format!(
                 "\nThis is what one node has as of entry {}, confirmed by no majority: acknowledged writes may be \
-                 missing",
+                 missing. The log of that node may have later entries, so keep its data directory",
                 info.meta.position.index
             );
         }

@@ -220,7 +220,8 @@ fn show(shared: &DaemonState, recovery: Option<&Recovery>) {
         // This node has missed the recovery, and has found the new cluster afterwards.
         Stage::Replaced => format!(
             "this node's cluster was given up for lost, and cluster {} took its place. This node keeps its data, and \
-             takes no part. Give it an empty data directory, and it joins the new cluster. To go on with the old one \
+             takes no part. Its log may have writes that the new cluster lacks, and they are not copied there. \
+             Give it an empty data directory, and it joins the new cluster. To go on with the old one \
              instead, stop the new one, and say `raft-client recover --withdraw --yes`. {KEEP_FILES}",
             recovery.successor
         ),

@@ -23,6 +23,8 @@ pub struct Facts {
     pub in_cluster: bool,
     /// What a node without a cluster waits for: see `StatusReply.founding`.
     pub founding: String,
+    /// It takes no part in its cluster, because of a recovery.
+    pub stands_aside: bool,
     pub has_leader: bool,
     /// A second node has joined at some time, or the cluster was founded for a single node (rule: founding).
     pub takes_entries: bool,
@@ -61,6 +63,7 @@ impl Facts {
             in_cluster: shared.cluster_id().is_some(),
             // What a node without a cluster waits for.
             founding: crate::locked(&shared.founding).clone(),
+            stands_aside: shared.recovery_promise().is_some(),
             has_leader: core.leader.is_some(),
             // A new cluster takes writes only once it has had a second node, unless it was founded as a single node.
             takes_entries: core.latest.grown,
@@ -86,6 +89,9 @@ impl Facts {
                 Some((_, why)) => format!("this node belongs to no cluster yet: {why}"),
                 None => "this node belongs to no cluster yet".to_owned(),
             },
+            _ if self.stands_aside => {
+                "this node takes no part because of a recovery: see its alarm".to_owned()
+            }
             _ if !self.has_leader => {
                 "no leader is known: an election is under way, or fewer than a \
                                       majority of the voters are up and reach each other"
