@@ -183,7 +183,7 @@ impl Health {
         let repairing = trusted_reports.iter().filter(|it| !it.missing.is_empty());
         let first_repair_ms = repairing.map(|it| it.repair).min();
         let first_repair_ms = first_repair_ms.filter(|_| is_any_awaited).unwrap_or(0);
-        let repair_begins_s = (first_repair_ms / 1000).saturating_sub(now);
+        let repair_begins_s = (first_repair_ms / 1000).saturating_sub(present / 1000);
         let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
             0 => Some(0),
@@ -634,6 +634,16 @@ mod tests {
         let health = Health::at(now_ms / 1000, &index, &stores);
         assert!(health.stores[0].is_away, "{health:?}");
         assert_eq!((health.copies_short, health.look.len()), (600, 1));
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_does_not_put_the_repair_off() {
+        let (index, mut stores) = five(&[1]);
+        for store in &mut stores {
+            store.heard += SILENCE_MAX_MS;
+            store.repair += SILENCE_MAX_MS;
+        }
+        assert_eq!(Health::at(0, &index, &stores).repair_begins_s, 600);
     }
 
     #[test]

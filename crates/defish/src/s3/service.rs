@@ -164,6 +164,12 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
         text = with_element(&text, "Region", REGION);
     }
+    // Without the node's time, people would blame their own clock.
+    if text.contains("<Code>RequestTimeTooSkewed</Code>") {
+        let now = wire::date(wire::unix_ms());
+        let advice = format!(". The clock of this node shows {now}: set the wrong one right");
+        text = text.replace("</Message>", &format!("{advice}</Message>"));
+    }
     // Clients learn the size from a range that is refused. Without this element, smart_open takes the file for an empty one.
     let range = head.headers.get(CONTENT_RANGE);
     if let Some(size) = range.and_then(|it| it.to_str().ok()?.strip_prefix("bytes */")) {
@@ -192,6 +198,15 @@ fn with_element(error: &str, name: &str, text: impl Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_client_with_another_time_hears_that_of_the_node() -> anyhow::Result<()> {
+        let error = s3_error!(RequestTimeTooSkewed, "too far").to_http_response()?;
+        let body = rewrite_error(error.map(Body::new), None).await.into_body();
+        let text = String::from_utf8(to_bytes(body, ERROR_BYTES_MAX).await?.into())?;
+        assert!(text.contains("too far. The clock of this node"), "{text}");
+        Ok(())
+    }
 
     #[test]
     fn a_form_is_known_in_any_case_of_letters() {
