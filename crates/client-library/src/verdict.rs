@@ -474,7 +474,8 @@ fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     let (name, address) = (display_name(&node), printable(&node.address));
     let cluster_id = hex(&stranger.cluster_id);
     let what = format!("{name} at {address} belongs to another cluster, {cluster_id}");
-    let advice = "name nodes of one cluster alone as endpoints";
+    let own_reason = not_serving(stranger).filter(|_| stranger.takes_no_part);
+    let advice = own_reason.unwrap_or("name nodes of one cluster alone as endpoints".to_owned());
     rated(State::Look, what, advice)
 }
 

@@ -283,11 +283,15 @@ fn recover_beside_nodes_that_return(cluster: &mut Cluster) {
                 .find(|alarm| alarm.contains("given up for lost"))
         });
         assert!(alarm.contains("an empty data directory"), "{alarm}");
-        let why = cluster.status(old).unwrap().not_serving;
-        assert!(why.contains("because of a recovery"), "{why}");
+        cluster.eventually("it speaks of no election", SOON, |cluster| {
+            cluster
+                .status(old)
+                .filter(|it| it.not_serving.contains("because of a recovery"))
+        });
     }
     let shown = cluster.says(&["status"]);
     assert!(shown.contains("given up for lost"), "{shown}");
+    assert!(!shown.contains("alone as endpoints"), "{shown}");
 }
 
 #[test]
