@@ -38,6 +38,10 @@ pub const QUERY_WAIT: Duration = Duration::from_secs(2);
 /// Queries that run at the same time; the others wait.
 pub const MAX_QUERIES: usize = 32;
 
+/// Threads for queries, with those whose callers have gone: a query cannot be stopped. That is half of Tokio's threads, so commands get
+/// the others.
+pub(crate) const MAX_QUERY_THREADS: usize = 256;
+
 /// Queries that run or wait at the same time; more are refused. A daemon sends at most half as many, in 32 calls with
 /// [`MANY_QUERIES`] each. The rest is for calls that it has given up and that end a little later.
 pub const MAX_WAITING_QUERIES: usize = 16_384;

@@ -140,16 +140,17 @@ impl Answers {
         }
     }
 
-    /// Answers queries on a thread that may block, as soon as fewer than [`MAX_QUERIES`] such threads run.
+    /// Answers queries on a thread that may block, as soon as fewer than [`MAX_QUERIES`] such threads run for callers that wait.
     fn thread(&self) -> BoxFuture<'static, Result<(), Status>> {
         let (service, epoch, queries) = (self.service.clone(), self.epoch, self.queries.clone());
         let thread = async move {
-            let permit = service.shared.queries_running.clone().acquire_owned().await;
+            let _running = service.shared.queries_running.acquire().await;
+            let permit = service.shared.query_threads.clone().acquire_owned().await;
             service.check_not_failed()?;
             let (machine, nonce) = (service.shared.machine.clone(), service.nonce());
             let answer = move || {
                 // The thread keeps the permit, because it goes on when the call is given up.
-                let _running = permit;
+                let _permit = permit;
                 answer_queries(&*machine, &queries, epoch, nonce)
             };
             service.blocking(answer).await
@@ -228,6 +229,7 @@ mod tests {
     use wire::state_machine::state_machine_server::StateMachine as _;
 
     use super::*;
+    use crate::limits::MAX_QUERY_THREADS;
     use crate::{Entry, Limits, Outcome, StateMachine, Volatile};
 
     /// Reports when a query begins. Each of them takes until the other end of `gate` is dropped.
@@ -278,8 +280,8 @@ mod tests {
             }
         }
         drop(answers);
-        let free = service.shared.queries_running.available_permits();
-        assert!(free <= MAX_QUERIES - 2, "their threads still count");
+        let free = service.shared.query_threads.available_permits();
+        assert!(free <= MAX_QUERY_THREADS - 2, "their threads still count");
         drop((service, gate));
         // The last thread drops the machine, and `sender` with it.
         let mut others = 0;

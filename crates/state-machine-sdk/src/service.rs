@@ -26,8 +26,8 @@ use crate::engine::{
 use crate::header::Binding;
 use crate::history::History;
 use crate::limits::{
-    EXECUTE_WAIT, Limits, MANY_QUERIES, MAX_QUERIES, MAX_WAITING_QUERIES, MAX_WATCHES, QUICK_BYTES,
-    SYNC_REST, TURN_WAIT,
+    EXECUTE_WAIT, Limits, MANY_QUERIES, MAX_QUERIES, MAX_QUERY_THREADS, MAX_WAITING_QUERIES,
+    MAX_WATCHES, QUICK_BYTES, SYNC_REST, TURN_WAIT,
 };
 use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
@@ -82,7 +82,9 @@ pub(crate) struct ServiceState {
     /// Held by the one sync that runs.
     syncing: Mutex<()>,
     /// A permit for each thread that answers queries.
-    pub queries_running: Arc<Semaphore>,
+    pub query_threads: Arc<Semaphore>,
+    /// A permit for each of these threads whose caller still waits.
+    pub queries_running: Semaphore,
     /// A permit for each query that runs or waits.
     pub queries_admitted: Arc<Semaphore>,
     history: Arc<std::sync::Mutex<History>>,
@@ -132,7 +134,8 @@ impl Service {
             failed: watch::Sender::new(None),
             unsynced: watch::Sender::new(Unsynced::Nothing),
             syncing: Mutex::new(()),
-            queries_running: Arc::new(Semaphore::new(MAX_QUERIES)),
+            query_threads: Arc::new(Semaphore::new(MAX_QUERY_THREADS)),
+            queries_running: Semaphore::new(MAX_QUERIES),
             queries_admitted: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
         };
         let shared = Arc::new(shared);
