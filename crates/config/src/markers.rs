@@ -1,4 +1,4 @@
-//! Files in the data directory that forbid something by being there.
+//! Marker files: a node must not do certain things while such a file is in its data directory.
 
 use std::path::Path;
 

@@ -58,7 +58,7 @@ const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 /// The least time between two lines of [`Disk::log_failure`].
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(300);
 
-/// The keeper takes a copy that is unread for 50 years for damaged, and checks it before other work. A wrong clock must not cause that.
+/// If a copy seems unread for 50 years, the keeper suspects damage, and checks it at once. A wrong clock must not cause that.
 const UNREAD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// See [`Disk::read_soon`].
@@ -131,7 +131,7 @@ impl Disk {
         let id = u64::from_str_radix(id, 16);
         let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
         let ids = ids_in(&folder.join("parts")).with_context(name)?;
-        // If the mark is damaged or cut off, nobody knows whose the parts are. So no cluster may take them for its own garbage.
+        // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
         let cluster = hex_simd::decode_to_vec(cluster).ok();
         let cluster = cluster.filter(|it| !it.is_empty() || ids.is_empty());
         let has_sync_failed = folder.join(SYNC_FAILED).exists();

@@ -195,7 +195,7 @@ async fn prepare(
         Standing::WantedBack(node) => {
             return taken_out::come_back(config.clone(), node).await.map(Break);
         }
-        // Yes. The node only answers `status` requests, until the marker file is deleted.
+        // Yes. The node only answers `status` and health checks, until the marker file is deleted.
         Standing::Out { node, marker } => {
             let listeners = open_ports(config, level).await?;
             let ending = taken_out::wait(node, &marker, config, &listeners, shutdown).await;

@@ -18,7 +18,7 @@ pub type TimedAnswer = (Answer, Instant);
 #[derive(Default)]
 pub struct Waiters {
     waiting: Mutex<waiters::Waiters<oneshot::Sender<TimedAnswer>>>,
-    /// How many requests have come since those were removed whose clients have gone.
+    /// The number of requests since `wait` has last cleaned the list.
     new: AtomicUsize,
 }
 
