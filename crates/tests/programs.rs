@@ -1,6 +1,6 @@
 //! The programs that the tests run.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,6 +11,11 @@ use tokio::net::TcpSocket;
 
 /// How long a process may take to write what it has logged.
 pub const LOG_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Says that a test cannot run on this machine. `println!` would not do: the harness hides it if the test passes.
+pub fn skipped(why: &str) {
+    let _ = writeln!(io::stderr(), "SKIPPED: {why}");
+}
 
 /// The path of one of the workspace's programs. They are built when one is missing.
 pub fn program(name: &str) -> PathBuf {

@@ -190,9 +190,11 @@ fn the_layers_of_the_daemon_import_downwards() {
             .lines()
             .filter(|line| !line.trim_start().starts_with("//"));
         for line in code {
-            let above = layers[..position]
-                .iter()
-                .find(|above| line.contains(&format!("crate::{above}")));
+            let group = line.split_once("crate::{").map_or("", |it| it.1);
+            let above = layers[..position].iter().find(|above| {
+                line.contains(&format!("crate::{above}"))
+                    || group.split(", ").any(|it| it.starts_with(**above))
+            });
             assert_eq!(above, None, "{layer} must not import from above: {line}");
         }
     }
@@ -235,7 +237,7 @@ fn the_cores_are_pure() {
             "std::net::Tcp",
             "std::fs",
             "std::thread",
-            "std::time::Instant",
+            "Instant",
             "SystemTime",
             "tokio",
             "async fn",
@@ -274,7 +276,7 @@ fn what_is_shipped_has_no_mutants() {
         }
     }
     let folder = Path::new(env!("CARGO_BIN_EXE_raft")).parent().unwrap();
-    let shipped = ["raft", "member", "state-machine", "raft-client"];
+    let shipped = ["raft", "member", "state-machine", "raft-client", "defish"];
     // A build of this package alone makes no others.
     let built = shipped.map(|name| folder.join(name));
     for program in built.iter().filter(|program| program.exists()) {

@@ -17,7 +17,7 @@ const MOST: f64 = 5.0;
 #[test]
 fn an_idle_node_takes_less_than_5_percent_of_a_core() {
     if processor::time_of(std::process::id()).is_none() {
-        println!("SKIPPED: this system has no /proc");
+        tests::skipped("this system has no /proc");
         return;
     }
     let cluster = Cluster::started(NODES, NODES);

@@ -1120,7 +1120,7 @@ fn curl_can_use_a_credential() {
     shell.current_dir(cluster.folder()).args(["-c", &command]);
     let output = shell.output().unwrap();
     if output.status.code() == Some(127) {
-        let _ = writeln!(io::stderr(), "SKIPPED: curl is not installed");
+        tests::skipped("curl is not installed");
         return;
     }
     assert!(output.status.success(), "{command}: {output:?}");

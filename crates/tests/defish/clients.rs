@@ -79,11 +79,7 @@ fn clients_that_nobody_here_wrote_find_everything_as_s3_has_it() {
     let words = |what: &str, node: usize| [what.to_owned(), addresses[node - 1].clone()];
     use_by(&files, &path, "clients.py", &addresses);
     if !missing().is_empty() {
-        println!(
-            "SKIPPED: install {:?} to use the store with them, too",
-            missing()
-        );
-        return;
+        return tests::skipped(&format!("{:?} are not installed", missing()));
     }
     use_by(&files, &path, "programs.py", &words("files", 1));
     use_by(&files, &path, "programs.py", &words("webdav", 3));

@@ -123,7 +123,7 @@ fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
 fn a_rescue_onto_a_small_disk_leaves_its_room_to_the_files_that_fit() {
     let files = Files::started(1);
     let Some(disk) = NodeDisk::new(&files.cluster.folder().join("small"), 16) else {
-        return println!("SKIPPED: mount");
+        return tests::skipped("mount");
     };
     let here = files.file("here");
     for (name, size) in [("photos/film", 17 << 20), ("photos/poster", 2 << 20)] {
@@ -147,7 +147,7 @@ fn a_rescue_onto_a_small_disk_leaves_its_room_to_the_files_that_fit() {
 fn status_and_leave_warn_of_a_copy_that_fits_on_no_disk() {
     let mut files = Files::started(3);
     let Some(disk) = NodeDisk::new(&files.cluster.folder().join("small"), 16) else {
-        return println!("SKIPPED: mount");
+        return tests::skipped("mount");
     };
     let here = files.file("here");
     std::fs::write(&here, vec![7; 15 << 20]).unwrap();

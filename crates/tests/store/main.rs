@@ -390,7 +390,7 @@ async fn a_full_disk_refuses_the_batch_until_there_is_room() {
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
     let Some(command) = on_a_disk_of(DISK_BYTES, data.path(), address) else {
-        println!("SKIPPED: namespace");
+        tests::skipped("namespace");
         return;
     };
     let (process, mut client) = start_command(command, address).await;

@@ -384,7 +384,7 @@ async fn a_restore_that_the_disk_has_no_room_for_is_refused_and_a_smaller_one_is
     let data = tempfile::tempdir().unwrap();
     let address = own_address();
     let Some(command) = on_a_disk_of(DISK_BYTES, data.path(), address) else {
-        println!("SKIPPED: namespace");
+        tests::skipped("namespace");
         return;
     };
     let (_process, mut client) = start_command(command, address).await;

@@ -4,7 +4,6 @@
 //! and may drop packets on it. It needs `unshare`, `ip`, and `nft` or `iptables`; where the system
 //! refuses one of them, there is nothing to test with, and the test says `SKIPPED: namespace`.
 
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -25,9 +24,7 @@ pub fn run_inside(test: &str) {
     // Root needs no user namespace, and some systems allow it nothing in one.
     let ways: [&[&str]; 2] = [&["--net"], &["--net", "--user", "--map-root-user"]];
     let Some(way) = ways.into_iter().find(|way| offers_all(way)) else {
-        // Past the test harness, which shows what a test prints only when it fails.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: namespace ({test})");
-        return;
+        return tests::skipped(&format!("namespace ({test})"));
     };
     let output = Command::new("unshare")
         .args(way)

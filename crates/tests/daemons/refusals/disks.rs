@@ -30,7 +30,7 @@ impl Mount {
             .into_iter()
             .find_map(|as_user| Mount::try_new(at, options, as_user));
         if mount.is_none() {
-            println!("SKIPPED: mount");
+            tests::skipped("mount");
         }
         mount
     }

@@ -192,6 +192,10 @@ fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
     let sentence = format!("it died: {}", output.status);
     let died = || TrialResult::Caught(arguments.from, "process".to_owned(), sentence);
     let result = printed.lines().last().and_then(TrialResult::parse);
+    anyhow::ensure!(
+        result.is_some() || !output.status.success(),
+        "the result of {name} cannot be read: {printed}"
+    );
     Ok(Row {
         mutant,
         result: result.unwrap_or_else(died),

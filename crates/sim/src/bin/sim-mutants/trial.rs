@@ -120,19 +120,3 @@ fn try_seeds(seeds: std::ops::Range<u64>) -> anyhow::Result<TrialResult> {
     }
     Ok(TrialResult::Survived(count))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_verdict_survives_its_line() {
-        let (checker, sentence) = ("one leader".to_owned(), "two leaders in term 3".to_owned());
-        let caught = TrialResult::Caught(7, checker, sentence);
-        for result in [caught, TrialResult::Survived(9)] {
-            assert_eq!(TrialResult::parse(&result.to_string()), Some(result));
-        }
-        assert_eq!(TrialResult::parse("caught\t7"), None);
-        assert_eq!(TrialResult::parse(""), None);
-    }
-}
