@@ -26,7 +26,7 @@ pub fn move_aside(
     identity_file: &str,
 ) -> io::Result<PathBuf> {
     let from = data_dir.join(program);
-    let to = free_name(data_dir, new_name)?;
+    let to = free_name(data_dir, new_name, Path::exists)?;
     match fs::rename(&from, &to) {
         // The folder is a mount point.
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -38,12 +38,12 @@ pub fn move_aside(
     Ok(to)
 }
 
-fn free_name(within: &Path, name: &str) -> io::Result<PathBuf> {
+fn free_name(within: &Path, name: &str, is_taken: impl Fn(&Path) -> bool) -> io::Result<PathBuf> {
     let names = (1..=MOST_FOLDERS).map(|number| match number {
         1 => within.join(name),
         _ => within.join(format!("{name}-{number}")),
     });
-    let mut free = names.filter(|name| !name.exists());
+    let mut free = names.filter(|name| !is_taken(name));
     free.next().ok_or(io::ErrorKind::AlreadyExists.into())
 }
 
@@ -55,15 +55,15 @@ fn sync(folder: &Path) -> io::Result<()> {
 /// into a new subfolder `new_name` (with a number appended if that name is taken), and returns the subfolder.
 ///
 /// `identity_file` says which node owns the folder. It moves last, when all other moves are durable. So after a crash in the
-/// middle, the next start still finds it, and moves the remaining files.
+/// middle, the next start still finds it, and moves the remaining files into the same subfolder.
 fn move_contents(
     folder: &Path,
     program: &str,
     new_name: &str,
     identity_file: &str,
 ) -> io::Result<PathBuf> {
-    let to = free_name(folder, new_name)?;
-    fs::create_dir(&to)?;
+    let to = free_name(folder, new_name, |it| it.join(identity_file).exists())?;
+    fs::create_dir_all(&to)?;
     let files = fs::read_dir(folder)?;
     let names: io::Result<Vec<_>> = files.map(|file| Ok(file?.file_name())).collect();
     let (moved_last, others): (Vec<_>, Vec<_>) =
@@ -97,12 +97,18 @@ fn is_aside(name: &str, program: &str) -> bool {
 /// # Errors
 /// A folder cannot be removed. Some of its files may be gone; the next call tries again.
 pub fn remove_older_aside(program: &str, newest: &Path) -> io::Result<Vec<PathBuf>> {
+    // Each folder gets this name first. Otherwise a recovery would try to read one that is half removed.
+    let being_removed = newest.with_file_name(format!("{program}.being-removed"));
+    if being_removed.exists() {
+        fs::remove_dir_all(&being_removed)?;
+    }
     let mut removed = Vec::new();
     for entry in fs::read_dir(newest.parent().unwrap_or(newest))? {
         let entry = entry?;
         let is_aside = is_aside(&entry.file_name().to_string_lossy(), program);
         if is_aside && entry.path() != newest && entry.file_type()?.is_dir() {
-            fs::remove_dir_all(entry.path())?;
+            fs::rename(entry.path(), &being_removed)?;
+            fs::remove_dir_all(&being_removed)?;
             removed.push(entry.path());
         }
     }
@@ -176,5 +182,30 @@ mod tests {
             let removed = remove_older_aside("raft", &to).unwrap();
             assert_eq!(removed.len(), usize::from(round == "2"));
         }
+    }
+
+    #[test]
+    fn a_move_that_was_interrupted_goes_on_in_the_same_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        fs::create_dir(folder.join("raft-retired-7")).unwrap();
+        for name in ["raft-retired-7/log-1", "log-2", "identity"] {
+            fs::write(folder.join(name), "").unwrap();
+        }
+        let to = move_contents(folder, "raft", "raft-retired-7", "identity").unwrap();
+        remove_older_aside("raft", &to).unwrap();
+        for name in ["log-1", "log-2", "identity"] {
+            assert!(to.join(name).exists(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_removal_that_was_interrupted_is_finished() {
+        let data = tempfile::tempdir().unwrap();
+        for name in ["raft.being-removed/log", "raft-retired-1", "raft-retired-2"] {
+            fs::create_dir_all(data.path().join(name)).unwrap();
+        }
+        remove_older_aside("raft", &data.path().join("raft-retired-2")).unwrap();
+        assert_eq!(fs::read_dir(data.path()).unwrap().count(), 1);
     }
 }

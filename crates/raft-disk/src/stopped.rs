@@ -49,7 +49,8 @@ pub enum StoppedError {
     /// There is no log in it.
     #[error(
         "{path} holds no log of a cluster: name the data directory of a node, which has the folder raft, or \
-         raft-retired-... if the node has given up its id"
+         raft-retired-... if the node has given up its id. If raft is a mount point, raft-retired-... is inside it: copy the whole \
+         data directory with `cp -a`, move raft-retired-... up one level in the copy, and use the copy from now on"
     )]
     Nothing {
         /// The directory.
