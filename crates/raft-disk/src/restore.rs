@@ -163,7 +163,8 @@ fn to_restore_error(error: SaveError) -> RestoreError {
 }
 
 /// A snapshot may only be restored into the data directory of a node that has never run. Returns an error if the folder of one
-/// of the node's three processes (`FOLDERS`) has any file other than a lock file. The error names that file.
+/// of the node's three processes (`FOLDERS`) has any file other than a lock file, or the `lost+found` of a mount point. The error
+/// names that file.
 fn refuse_used_directory(data: &Path) -> Result<(), RestoreError> {
     for folder in FOLDERS.map(|folder| data.join(folder)) {
         let to_disk_error = DiskError::at("look into", &folder);
@@ -177,7 +178,10 @@ fn refuse_used_directory(data: &Path) -> Result<(), RestoreError> {
         }
         // So that the error names the same file each time.
         names.sort();
-        if let Some(name) = names.iter().find(|name| *name != LOCK_FILE) {
+        if let Some(name) = names
+            .iter()
+            .find(|name| *name != LOCK_FILE && *name != "lost+found")
+        {
             let path = folder.join(name).display().to_string();
             return Err(RestoreError::InTheWay { path });
         }
@@ -266,6 +270,13 @@ impl Restore {
         // Client sessions of the old cluster are not carried over. The state machine's bytes are copied unchanged.
         let sessions = SessionTable::empty_as_of(position.index).encode();
         let store = SnapshotStore::open(folder, options)?;
+        // An interrupted attempt may have left its copy, and the disk may have no room for a second one.
+        if store
+            .newest()
+            .is_some_and(|it| it.meta.position == position)
+        {
+            store.take_out(position, None)?;
+        }
         let mut writer = store.begin(meta, self.reader.format().to_owned(), sessions)?;
         for chunk in self.reader.chunks() {
             writer.append(&chunk?)?;

@@ -246,6 +246,21 @@ fn only_a_recovery_takes_the_place_of_the_old_cluster() {
     }
 }
 
+#[test]
+fn a_restore_that_begins_again_needs_no_more_room() {
+    let disk = SimDisk::new(1);
+    disk.put(RESTORE_FILE, &old());
+    let folder: Arc<dyn Disk> = Arc::new(disk.clone());
+    let identity = Identity::open_or_create(folder.clone(), Some(NODE)).unwrap();
+    let waiting = Restore::waiting(folder.clone()).unwrap().unwrap();
+    for id in [ClusterId(0xA), ClusterId(0xB)] {
+        let begun = waiting.begin_anew(&identity, folder.clone(), snapshot_options(), id, false);
+        begun.unwrap();
+        assert_eq!(snapshots(&disk).newest().unwrap().meta.cluster_id, id);
+        disk.set_capacity(Some(disk.used()));
+    }
+}
+
 /// The file waits beside a node that is something already: its log is not touched, and it does not start.
 #[test]
 fn a_restore_beside_a_node_that_is_not_empty_is_refused() {
@@ -439,6 +454,8 @@ fn whatever_a_node_has_left_is_in_the_way() {
         fs::create_dir_all(inside.parent().unwrap()).unwrap();
         // A lock says nothing: it is left by whoever looked in.
         fs::write(inside.with_file_name("lock"), "").unwrap();
+        // The folder may be a mount point.
+        fs::create_dir(inside.with_file_name("lost+found")).unwrap();
         fs::write(&inside, "x").unwrap();
         let refused = restore::place(&saved, &data).unwrap_err();
         let RestoreError::InTheWay { path } = &refused else {

@@ -7,11 +7,11 @@ use anyhow::Context as _;
 use config::Config;
 use raft_core::{ClusterId, NodeId, Position, Recovered};
 use raft_disk::recovery::{Recovery, Stage};
-use raft_disk::restore::Restore;
+use raft_disk::restore::{RESTORE_FILE, Restore};
 use raft_disk::witness::{self, Witness, WitnessKeeper};
 use raft_disk::{
-    DirectoryLock, IDENTITY_FILE, Identity, LogStore, RealDisk, SnapshotOptions, SnapshotStore,
-    receipts, retired,
+    DirectoryLock, IDENTITY_FILE, Identity, LogStore, PART_SUFFIX, RealDisk, SnapshotOptions,
+    SnapshotStore, receipts, retired,
 };
 
 use crate::say;
@@ -84,8 +84,18 @@ impl Directory {
 
     /// The path of a snapshot that is to be restored here, if there is one and this node is empty (rule:
     /// skipped entry). A snapshot that a recovery has put there is not returned: it is restored in any case.
+    ///
+    /// # Errors
+    /// Also if only a part of the snapshot is there: the node might found an empty cluster, and accept writes.
     pub fn to_restore(&self, config: &Config) -> anyhow::Result<Option<String>> {
         let Some(waiting) = waiting_snapshot(config)? else {
+            let part = config.data_dir.join(format!("{RESTORE_FILE}{PART_SUFFIX}"));
+            anyhow::ensure!(
+                !config::may_exist(&part) || !Identity::is_empty_on(&*self.disk)?,
+                "`raft-client snapshot restore` has not finished here, so this node has not started. Stop the node, and run that \
+                 command again if it has ended. To start without the snapshot, remove {}",
+                part.display()
+            );
             return Ok(None);
         };
         // A recovery was ordered by a person.
@@ -235,4 +245,30 @@ pub fn retire(config: &Config, node: NodeId) -> anyhow::Result<()> {
 /// [`retire`], on a thread that may block.
 pub async fn retire_async(config: Arc<Config>, node: NodeId) -> anyhow::Result<()> {
     wire::task::spawn_blocking(move || retire(&config, node)).await?
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_node_does_not_begin_empty_beside_an_unfinished_restore() {
+        let data = tempfile::tempdir().unwrap();
+        let config = Config {
+            data_dir: data.path().to_owned(),
+            ..Config::default()
+        };
+        let directory = Directory::open(&config).unwrap();
+        std::fs::write(data.path().join("restore.snapshot.part"), "").unwrap();
+        let refusal = directory.to_restore(&config).unwrap_err().to_string();
+        assert!(refusal.contains("restore.snapshot.part"), "{refusal}");
+        // A node that has a log starts.
+        open(&directory, &config, Some(NodeId(1)))
+            .unwrap()
+            .identity
+            .settle(Some(ClusterId(1)))
+            .unwrap();
+        assert_eq!(directory.to_restore(&config).unwrap(), None);
+    }
 }

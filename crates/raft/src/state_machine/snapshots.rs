@@ -104,6 +104,8 @@ impl Snapshots {
             shared.alarm(DAMAGE_ALARM, Some(damaged.to_string()));
         }
         let config = &shared.config;
+        // A crash during a backup may have left a copy of the whole state. If it cannot be removed now, the next backup tries again.
+        let _ = std::fs::remove_dir_all(config.data_dir.join(state::STATE_FOLDER));
         let state = Coordination {
             began: Instant::now(),
             // Decides when the next snapshot is due.

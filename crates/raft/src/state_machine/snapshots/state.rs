@@ -20,7 +20,7 @@ use crate::joined;
 use crate::locked;
 
 /// The state is written in this folder of the data directory. Any file in it may be removed.
-const STATE_FOLDER: &str = "state-on-its-way";
+pub const STATE_FOLDER: &str = "state-on-its-way";
 
 /// A client or a recovery that waits for the state.
 pub struct StateRequest {
