@@ -82,12 +82,15 @@ impl Credentials {
 pub fn write_new(path: &Path, content: &[u8]) -> Result<(), ClientError> {
     // The parent of a bare file name is the empty path, which means the current directory.
     let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
+    let folder = folder.unwrap_or(Path::new("."));
     let write = || {
         // `tempfile` creates the file with mode 0600.
-        let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
         file.write_all(content)?;
         file.as_file().sync_all()?;
         file.persist_noclobber(path)?;
+        // Makes the name durable where that is possible: the user may not be allowed to read the folder.
+        let _ = std::fs::File::open(folder).and_then(|it| it.sync_all());
         io::Result::Ok(())
     };
     let path = path.display();

@@ -73,15 +73,17 @@ fn files_stay_when_a_cluster_becomes_secure() {
         });
     files.says(2, &["put", &here, "photos/between"]);
 
-    // A file store that starts before `raft` has written this file hears only TLS. It starts again when the file appears.
+    // A crash can empty this file. A file store that starts then hears only TLS, so `raft` must write it again.
     let secured = files.cluster.data(3).join(SECURED_FILE);
-    let hidden = files.file("hidden");
+    let is_written = |_: &_| (std::fs::metadata(&secured).ok()?.len() > 0).then_some(());
+    files.cluster.eventually("it is written", SOON, is_written);
     files.cluster.kill_process(3, Process::StateMachine);
-    let hide = |_: &_| std::fs::rename(&secured, &hidden).ok();
-    files.cluster.eventually("the file is there", SOON, hide);
+    // As long as a folder has the name of its temporary file, it cannot.
+    std::fs::create_dir(secured.with_extension("new")).unwrap();
+    std::fs::write(&secured, "").unwrap();
     files.cluster.start_process(3, Process::StateMachine);
     files.await_stores(3, 3);
-    std::fs::rename(hidden, secured).unwrap();
+    std::fs::remove_dir(secured.with_extension("new")).unwrap();
     files.cluster.exited(3, Process::StateMachine, SOON);
     files.cluster.start_process(3, Process::StateMachine);
     files.await_stores(3, 3);

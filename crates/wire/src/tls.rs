@@ -316,7 +316,7 @@ impl Authority {
     /// Reads the content of an [`AUTHORITY_FILE`]. It has the private key of the certificate authority as PEM, and perhaps lines with the
     /// lifetime of certificates and with the keys for gossip. The authority's own certificate is not stored, but made anew from the key.
     /// `None`: the file is damaged.
-    fn parse(text: &[u8]) -> Option<Authority> {
+    pub fn parse(text: &[u8]) -> Option<Authority> {
         let key = key_in(text)?;
         let text = String::from_utf8_lossy(text);
         let life = text.lines().find_map(|line| line.strip_prefix(LIFE_LINE));

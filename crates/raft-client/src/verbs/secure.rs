@@ -304,19 +304,21 @@ impl Init {
                 ClientError::Io(format!("{} cannot be made: {error}", folder.display()))
             })?;
         }
-        write_new(&file, key_text.as_bytes())?;
-        // Reads back the key that was just written, to create the token with it.
-        let authority = Authority::read(&self.data).map_err(tls_error)?;
-        let token = authority.map(|authority| authority.token()).transpose();
-        let Some(token) = token.map_err(tls_error)? else {
-            return Err(ClientError::Io(format!("{} has vanished", file.display())));
-        };
+        let unreadable = || ClientError::Io("the new key cannot be read".to_owned());
+        let authority = Authority::parse(key_text.as_bytes()).ok_or_else(unreadable)?;
+        let token = authority.token().map_err(tls_error)?;
         let token_record = JoinToken {
             secret_hash: token.hash().into(),
             // The limits from the command line: number of uses, and lifetime.
             ..self.token.limits()
         };
-        write_new(&self.data.join(FIRST_FILE), &token_record.encode_to_vec())?;
+        // The key comes last, so that a command that was interrupted can be repeated. If a key is there, nothing is written.
+        if !config::may_exist(&file) {
+            let token_file = self.data.join(FIRST_FILE);
+            let _ = std::fs::remove_file(&token_file);
+            write_new(&token_file, &token_record.encode_to_vec())?;
+        }
+        write_new(&file, key_text.as_bytes())?;
         let text = format!(
             "Made {}. Start this node first: it founds the cluster.\n{}",
             file.display(),
@@ -349,6 +351,32 @@ mod tests {
 
     use super::*;
 
+    fn init(data: &Path) -> Result<Output, ClientError> {
+        let init = Init {
+            data: data.to_owned(),
+            token: TokenOptions {
+                uses: None,
+                standing: false,
+            },
+            certificate_life: None,
+        };
+        init.run()
+    }
+
+    #[test]
+    fn init_can_be_repeated_until_it_has_succeeded() {
+        let data = tempfile::tempdir().unwrap();
+        let token = data.path().join(FIRST_FILE);
+        std::fs::create_dir_all(&token).unwrap();
+        assert!(init(data.path()).is_err(), "the token cannot be written");
+        std::fs::remove_dir(&token).unwrap();
+        std::fs::write(&token, "of an attempt that was killed").unwrap();
+        init(data.path()).unwrap();
+        let written = std::fs::read(&token).unwrap();
+        assert!(matches!(init(data.path()), Err(ClientError::InTheWay(_))));
+        assert_eq!(std::fs::read(&token).unwrap(), written);
+    }
+
     /// All nodes of a cluster were deleted, and this one was started with the old token. It has waited in vain. One that was taken in
     /// makes its cluster secure, unless it is secure already.
     #[test]
@@ -364,15 +392,7 @@ mod tests {
                 std::fs::create_dir(data.path().join("secure")).unwrap();
                 std::fs::write(data.path().join(NODE_FILE), "of a learner").unwrap();
             }
-            let init = Init {
-                data: data.path().to_owned(),
-                token: TokenOptions {
-                    uses: None,
-                    standing: false,
-                },
-                certificate_life: None,
-            };
-            let refusal = init.run().err().map(|error| error.to_string());
+            let refusal = init(data.path()).err().map(|error| error.to_string());
             assert_eq!(refusal.is_some(), is_secure, "{refusal:?}");
             let has = |file: &str| data.path().join(file).exists();
             let made = [FIRST_FILE, AUTHORITY_FILE, NEW_AUTHORITY_FILE].map(has);

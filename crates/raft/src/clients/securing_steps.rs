@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use wire::listen::LAST_CALLS;
 use wire::raft::{self as pb, JoinToken, Role};
 use wire::tls::newcomers::{Applicant, FIRST_FILE, NODE_FILE, Secrets, hash};
-use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, Speaker};
+use wire::tls::{AUTHORITY_FILE, Authority, NEW_AUTHORITY_FILE, Speaker, heard_plain_text};
 
 use crate::clients::securing::{holder_proof, is_closed};
 use crate::clients::service::ClientService;
@@ -30,6 +30,7 @@ pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let mut last_success = began;
     loop {
         changes.mark_unchanged();
+        correct_marker(&shared).await;
         let taken = step(&shared, &clients, began).await;
         if taken.is_ok() {
             last_success = Instant::now();
@@ -77,6 +78,22 @@ async fn step(
             Ok(())
         }
         Some(_) => Ok(()),
+    }
+}
+
+/// Corrects the file that tells the file store whether plain text is accepted. Stores that disagree on that cannot call each other. The
+/// file is wrong if a crash has emptied it, or if this node has joined or has got a new authority during the switch to TLS.
+async fn correct_marker(shared: &DaemonState) {
+    let (data, is_heard) = (&shared.config.data_dir, *shared.hears_plain_text.borrow());
+    if shared.identity().is_none() || heard_plain_text(data) == is_heard {
+        return;
+    }
+    // A node that catches up passes through old agreements. These must not allow plain text again.
+    if let Some(Ok(committed)) = shared.read_index(Instant::now() + CERTIFY_DEADLINE).await
+        && shared.core().commit >= committed
+        && let Some(agreement) = shared.settled_agreement()
+    {
+        note_plain_text(data, !agreement.authority_key.is_empty());
     }
 }
 
