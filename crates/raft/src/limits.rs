@@ -207,6 +207,9 @@ pub const WATCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A watch ends at a node that has known no leader for so long.
 pub const WATCH_LEADERLESS: Duration = Duration::from_secs(3);
 
+/// A watch ends at a node that is behind its leader, and has applied nothing for so long. It can take twice as long to notice that.
+pub const WATCH_STALLED: Duration = Duration::from_secs(10);
+
 /// An operator waits for so long until leadership is handed over.
 pub const TRANSFER_DEADLINE: Duration = Duration::from_secs(3);
 

@@ -106,7 +106,7 @@ pub const MAX_VOLATILE_SNAPSHOT_BYTES: u64 = 4 << 30;
 pub const MAX_WATCHES: usize = 512;
 
 /// Events that are kept for watches from a past index, unless [`Limits`] says otherwise.
-pub const WATCH_HISTORY_EVENTS: usize = 65_536;
+pub const WATCH_HISTORY_EVENTS: usize = 80_000;
 
 /// Bytes of those events, unless [`Limits`] says otherwise. The newest entry is kept even if it is larger.
 pub const WATCH_HISTORY_BYTES: usize = 32 << 20;

@@ -111,6 +111,11 @@ async fn a_stale_answer_says_of_when_it_is() {
     assert_eq!((ran.code, &ran.stdout[..]), (0, &b"v"[..]));
     assert_eq!(ran.stderr, "[STALE] as of index 17\n");
     assert!(node.node.queries.lock().unwrap()[0].stale);
+    // A watch after the index of the second page would miss changes to the first.
+    node.will(Step::Say(ResultKind::Ok, b"a\n-- more: LIST after a"));
+    node.will(Step::Say(ResultKind::Ok, b"b"));
+    let ran = node.run(&["LIST", "--stale"]).await;
+    assert_eq!(ran.stderr, "[STALE] as of index 18\n");
 }
 
 #[tokio::test]

@@ -332,7 +332,7 @@ impl Raft for Service {
         Ok(Response::new(QueryReply {
             kind: kind.into(),
             data,
-            applied_index: 17,
+            applied_index: 16 + self.0.queries.lock().unwrap().len() as u64,
             cluster_id,
             leader,
         }))

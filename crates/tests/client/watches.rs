@@ -246,6 +246,7 @@ async fn the_verb_prints_a_line_for_each_change_and_ends_at_the_count() {
     let lines = "7 PUT pizza ham and eggs\n7 DELETE pizza\n9 PUT pizza\\u{7f}s 1\\n2\n";
     assert_eq!(String::from_utf8(ran.stdout).unwrap(), lines);
     let ran = node.run(&["watch", "--json", "--count", "1"]).await;
+    ran.assert_says("--count has left out 1 of the changes at index 7");
     let line = "{\"index\":7,\"kind\":\"PUT\",\"key\":\"pizza\",\"value\":\"ham and eggs\"}\n";
     assert_eq!(
         (ran.code, String::from_utf8(ran.stdout).unwrap().as_str()),

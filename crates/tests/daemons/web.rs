@@ -657,13 +657,14 @@ fn a_node_that_cannot_serve_says_so() {
     let path = "/v1/watch?query=WATCH";
     let refused = http.ask("GET", path, "", "").refusal();
     assert_eq!(refused, refusal(503, "NO_CLUSTER", "no"));
+    let last = format!("7-{}", "7".repeat(32));
     http.send(format!(
-        "GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
+        "GET {path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\nLast-Event-ID: {last}\r\n\r\n"
     ));
     assert_eq!(http.head().code, 200);
     let (id, why) = http.event();
     let why: Value = serde_json::from_str(&why).unwrap();
-    assert_eq!((id.as_str(), &why["error"]), ("", &"NO_CLUSTER".into()));
+    assert_eq!((id, &why["error"]), (last, &"NO_CLUSTER".into()));
 
     let mut cluster = alone();
     cluster.set("LEEKY_SEGMENT_BYTES", &(1 << 20).to_string());

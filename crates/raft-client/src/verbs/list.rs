@@ -53,15 +53,15 @@ impl List {
     /// page, until the list ends or the reader closes the output.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
         let mut query = self.query()?;
-        let mut output = Output::default();
+        let (mut output, mut index) = (Output::default(), u64::MAX);
         loop {
             let reply = client.query(query.clone().into(), self.stale).await?;
             if reply.kind() != ResultKind::Ok {
                 return output_of(reply.kind(), &reply.data, Output::line);
             }
-            // A stale read may be out of date, so the user is told which log index it reflects.
+            // A stale read may be out of date, so the user is told the log index of the oldest page. A watch after it misses nothing.
             if self.stale {
-                let index = reply.applied_index;
+                index = index.min(reply.applied_index);
                 output.stderr = format!("[STALE] as of index {index}\n").into_bytes();
             }
             let (keys, next) = page(&reply.data);

@@ -19,9 +19,9 @@ A line is the index of the entry in the log and what it did: `17 PUT key value` 
 Each change is told once and in the order of the log. When a node dies the watch goes on at another
 endpoint where it was; if none is found within --timeout, it ends with the exit code for that.
 
-The nodes keep the changes of late only. To miss nothing, read first and watch from the index after:
-an index that is no longer kept is exit code 18, and one that lies ahead of the cluster's log, such as one
-of another cluster, is exit code 15. Ctrl-C ends a watch.
+The nodes keep the changes of late only. To miss nothing, read first with --stale, which prints an index,
+and watch from the index after it. An index that is no longer kept is exit code 18, and one that lies ahead
+of the cluster's log, such as one of another cluster, is exit code 15. Ctrl-C ends a watch.
 
 Examples:
   raft-client WATCH
@@ -39,7 +39,7 @@ pub struct Watch {
     #[arg(long)]
     json: bool,
 
-    /// End after so many changes
+    /// End after so many changes, even if the same index has more, as when keys expire together
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 }
@@ -96,10 +96,21 @@ impl Watch {
                 _ = &mut interrupted => return Ok(Output::default()),
                 changes = watch.next() => changes?,
             };
-            for event in &changes.events {
+            let mut events = changes.events.iter();
+            while let Some(event) = events.next() {
                 // `print` returns false if the reader has closed the pipe.
                 let is_still_read = print(&self.line(changes.index, event))?;
                 left -= 1;
+                if left == 0 && events.len() > 0 {
+                    let (more, index) = (events.len(), changes.index);
+                    let note = format!(
+                        "--count has left out {more} of the changes at index {index}: to see them, use --from {index}\n"
+                    );
+                    return Ok(Output {
+                        stderr: note.into_bytes(),
+                        ..Output::default()
+                    });
+                }
                 if !is_still_read || left == 0 {
                     return Ok(Output::default());
                 }

@@ -26,7 +26,9 @@ use wire::state_machine as machine;
 
 use crate::clients::forward::error_status;
 use crate::clients::reads::Reads;
-use crate::limits::{FAREWELL, MAX_WATCHES, WATCH_CHECK_INTERVAL, WATCH_LEADERLESS, WATCH_WAIT};
+use crate::limits::{
+    FAREWELL, MAX_WATCHES, WATCH_CHECK_INTERVAL, WATCH_LEADERLESS, WATCH_STALLED, WATCH_WAIT,
+};
 use crate::locked;
 use crate::net;
 use crate::say;
@@ -186,8 +188,8 @@ impl Watches {
     }
 
     /// Returns a future that resolves, with the reason, when all watches (clients' streams of changes) of this `epoch` must end. An
-    /// epoch numbers one connection to the state machine. `must_end` waits until that connection breaks, the daemon stops, or no
-    /// leader was known for too long. All watches share one task for this, whose result channel is cached in `self.epoch_end`.
+    /// epoch numbers one connection to the state machine. `must_end` waits until that connection breaks, the daemon stops, or this
+    /// node gets no more changes. All watches share one task for this, whose result channel is cached in `self.epoch_end`.
     fn wait_for_epoch_end(&self, epoch: u64) -> impl Future<Output = String> + use<> {
         let (watched_epoch, reason) = &mut *locked(&self.epoch_end);
         // Start a new task if the cached one is for another epoch, or has already given its reason.
@@ -196,7 +198,9 @@ impl Watches {
             (*watched_epoch, *reason) = (epoch, receiver);
             let shared = self.shared.clone();
             wire::task::spawn(async move {
-                sender.send_replace(Some(must_end(&shared, epoch).await));
+                // One receiver is the cached one.
+                let is_watched = || sender.receiver_count() > 1;
+                sender.send_replace(Some(must_end(&shared, epoch, is_watched).await));
             });
         }
         let mut reason = reason.clone();
@@ -383,7 +387,7 @@ fn header<'a>(status: &'a Status, header: &str) -> &'a str {
 }
 
 /// Resolves, with the reason, when all watches of this epoch must end.
-async fn must_end(shared: &DaemonState, epoch: u64) -> String {
+async fn must_end(shared: &DaemonState, epoch: u64, is_watched: impl Fn() -> bool) -> String {
     let mut machine = shared.machine.subscribe();
     let (mut stopping, mut ending) = (shared.stopping.subscribe(), shared.ending.subscribe());
     let why = tokio::select! {
@@ -393,8 +397,28 @@ async fn must_end(shared: &DaemonState, epoch: u64) -> String {
         _ = stopping.wait_for(|stopping| *stopping) => "the node stops",
         _ = ending.wait_for(Option::is_some) => "the node stops, or has left the cluster",
         () = without_leader(shared) => "no leader is known here, and news may be missing",
+        () = stalled(shared, is_watched) => "this node is behind its leader, and applies no entries: see its status",
     };
     why.to_owned()
+}
+
+/// Resolves when this node has applied nothing for [`WATCH_STALLED`], although more is committed. For example, its disk is full. Such a
+/// node does not know that it is behind, so it asks the leader, but only while somebody watches.
+async fn stalled(shared: &DaemonState, is_watched: impl Fn() -> bool) {
+    let applied = || shared.machine.borrow().applied;
+    loop {
+        let mut committed = 0;
+        if is_watched()
+            && let Some(Ok(index)) = shared.read_index(Instant::now() + WATCH_STALLED).await
+        {
+            committed = index;
+        }
+        let before = applied();
+        sleep(WATCH_STALLED).await;
+        if before < committed && applied() == before {
+            return;
+        }
+    }
 }
 
 /// Resolves when no leader was known for [`WATCH_LEADERLESS`]. On a node that is cut off, a watch would just be silent.

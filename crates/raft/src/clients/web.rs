@@ -237,6 +237,9 @@ async fn watch(State(web): WebState, caller: Caller, request: Request) -> Answer
             (last.saturating_add(1), cluster_id)
         }
     };
+    let last_id = from_index
+        .checked_sub(1)
+        .map(|last| format!("{last}-{}", hex(&cluster_id)));
     let accepted = request.headers().get(ACCEPT);
     let accepted = accepted.and_then(|kinds| kinds.to_str().ok());
     let is_event_source = accepted.is_some_and(|kinds| kinds.contains(EVENT_STREAM));
@@ -252,10 +255,13 @@ async fn watch(State(web): WebState, caller: Caller, request: Request) -> Answer
             let refusal = of_read(status);
             // A browser's `EventSource` never reconnects after an error status, but does after a stream that ends. So it gets a
             // temporary error as a stream with one last event.
-            return match is_event_source && refusal.is_temporary() {
-                true => Ok(event_stream(once(ready(end_of_watch(&refusal))))),
-                false => Err(refusal),
-            };
+            if !is_event_source || !refusal.is_temporary() {
+                return Err(refusal);
+            }
+            // After an event without an id, some clients would connect without `Last-Event-ID`, and miss changes.
+            let event = last_id.map_or_else(Event::default, |id| Event::default().id(id));
+            let end = end_of_watch(event, &refusal);
+            return Ok(event_stream(once(ready(end))));
         }
     };
     let mut cluster = String::new();
@@ -270,7 +276,7 @@ async fn watch(State(web): WebState, caller: Caller, request: Request) -> Answer
 fn event_of(reply: Result<pb::WatchReply, Status>, cluster: &mut String) -> Event {
     let reply = match reply {
         Ok(reply) => reply,
-        Err(status) => return end_of_watch(&of_read(status)),
+        Err(status) => return end_of_watch(Event::default(), &of_read(status)),
     };
     // Only the first reply names the cluster.
     if !reply.cluster_id.is_empty() {
@@ -284,10 +290,9 @@ fn event_of(reply: Result<pb::WatchReply, Status>, cluster: &mut String) -> Even
     }
 }
 
-/// The event that says why a watch has ended, or did not begin.
-fn end_of_watch(why: &Refusal) -> Event {
-    let event = Event::default().event("end").retry(WATCH_RETRY);
-    event.data(why.to_json())
+/// Lets `event` say why a watch has ended, or did not begin.
+fn end_of_watch(event: Event, why: &Refusal) -> Event {
+    event.event("end").retry(WATCH_RETRY).data(why.to_json())
 }
 
 /// Sends events as they come. Proxies on the way must neither gather nor change them: nginx would wait until some kilobytes are

@@ -4,10 +4,13 @@
 //! and no query ever has to compare times.
 
 use state_machine_sdk::stored::{Changes, Keys};
-use state_machine_sdk::{Entry, StorageError};
+use state_machine_sdk::{Entry, MAX_BATCH_ENTRIES, StorageError, WATCH_HISTORY_EVENTS};
 
 /// How many keys may have an end at the same time. All of them may end with one entry, for which clients wait.
 pub const MAX_ENDING_KEYS: usize = 1 << 16;
+
+// All watches end if the events of one batch do not fit into the history. Each of its entries may set one more key that ends in it.
+const _: () = assert!(MAX_ENDING_KEYS + 2 * MAX_BATCH_ENTRIES as usize <= WATCH_HISTORY_EVENTS);
 
 /// How many bytes these keys may have together. If they all end with one entry, a watch must still be able to tell of
 /// them in one message.
