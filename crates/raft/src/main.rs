@@ -36,8 +36,8 @@ fn main() -> ExitCode {
         // `CLIENT` once made this program a client, which is now another program. Name the right command, and exit with the code for a
         // usage error (2).
         if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
-            let words: Vec<_> = std::env::args().skip(1).collect();
-            let words = words.join(" ");
+            let words: Vec<_> = std::env::args_os().skip(1).collect();
+            let words = words.join(" ".as_ref()).display().to_string();
             let sentence = format!("raft is only the daemon now. Say: raft-client entry {words}");
             return Err((2, sentence));
         }

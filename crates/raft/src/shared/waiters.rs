@@ -11,6 +11,9 @@ use tokio::time::Instant;
 use crate::limits::ANSWERED_AT_ONCE;
 use crate::locked;
 
+/// A shorter list of waiting requests is not searched for those whose clients have gone.
+const CLEANED_FROM: usize = 1024;
+
 /// What became of an entry, and since when its request could know it.
 pub type TimedAnswer = (Answer, Instant);
 
@@ -28,7 +31,8 @@ impl Waiters {
         let mut waiting = locked(&self.waiting);
         // While nothing is applied, requests stay here after their clients have gone. Removing them whenever half of the list is new
         // costs little, and keeps its length in proportion to those that still wait.
-        if self.new.fetch_add(1, Ordering::Relaxed) * 2 >= waiting.len() {
+        let new = self.new.fetch_add(1, Ordering::Relaxed);
+        if (CLEANED_FROM..=new.saturating_mul(2)).contains(&waiting.len()) {
             waiting.retain(|reply| !reply.is_closed());
             self.new.store(0, Ordering::Relaxed);
         }
@@ -130,7 +134,9 @@ impl Waiting {
         };
         let entries = self.entries.fetch_add(1, Ordering::Relaxed);
         let total = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let fits = entries < self.entries_max && total.saturating_add(bytes) <= self.bytes_max;
+        // A single entry always fits: with its header, the largest one may have more than `bytes_max`.
+        let has_room = total == 0 || total.saturating_add(bytes) <= self.bytes_max;
+        let fits = entries < self.entries_max && has_room;
         // If this is dropped, the counts go back.
         fits.then_some(slot)
     }
@@ -153,10 +159,10 @@ mod tests {
         let (waiters, (reply, mut answer)) = (Waiters::default(), oneshot::channel());
         let at = |index| Position { index, term: 1 };
         waiters.wait(at(1), true, reply);
-        for index in 2..1000 {
+        for index in 2..10_000 {
             waiters.wait(at(index), true, oneshot::channel().0);
         }
-        assert!(locked(&waiters.waiting).len() < 10);
+        assert!(locked(&waiters.waiting).len() <= CLEANED_FROM);
         waiters.passed(1);
         assert_eq!(answer.try_recv().unwrap().0, Answer::Unknown);
     }
@@ -169,6 +175,6 @@ mod tests {
         let second = waiting.take(40).unwrap();
         assert!(waiting.take(0).is_none(), "too many entries");
         drop((first, second));
-        assert!(waiting.take(100).is_some());
+        assert!(waiting.take(125).is_some(), "a single entry always fits");
     }
 }
