@@ -75,12 +75,14 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// If a store is replaced when it was gone for so long.
+    /// If a store is replaced when it was gone for so long: at least a second, so that the keeper rests, and at most a century.
     pub fn replacing_after(gone: Duration) -> Self {
+        let gone = gone.clamp(Duration::from_secs(1), Duration::from_hours(100 * 365 * 24));
         Self {
             gone,
             gone_together: gone * 6,
-            walk: gone * 6,
+            // Walks also delete garbage and check copies. That must go on for those who never want a store replaced.
+            walk: (gone * 6).min(Duration::from_hours(1)),
             read: Duration::from_secs(30 * 24 * 3600),
             report: Duration::from_secs(60),
             rest: Duration::from_secs(2),
@@ -1303,5 +1305,13 @@ mod tests {
         walks.retain(|checked| !checked.is_empty());
         assert_eq!(Vec::from_iter(walks.iter().map(Vec::len)), [97, 96, 7]);
         assert!(walks[0].contains(&299));
+    }
+
+    #[test]
+    fn any_time_to_replace_a_store_gives_a_usable_pace() {
+        for gone in [Duration::ZERO, Duration::MAX] {
+            let walk = Pace::replacing_after(gone).walk;
+            assert!(!walk.is_zero() && walk <= Pace::default().walk, "{walk:?}");
+        }
     }
 }

@@ -134,11 +134,11 @@ impl Raft {
             Some(path) => Credentials::read(Path::new(path))?,
             None => Credentials::default(),
         };
-        let mut index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
-        // Tickets belong to a store: any will do.
-        let stores = index.stores().await?;
-        let store = stores.first().context("no store has started yet")?;
-        (index.owner.store, index.owner.start) = (store.id, store.start);
+        let index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
+        anyhow::ensure!(
+            !index.stores().await?.is_empty(),
+            "no store has started yet"
+        );
         Ok(index)
     }
 }

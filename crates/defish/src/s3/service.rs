@@ -26,7 +26,7 @@ const FORM_BYTES_MAX: u64 = 8 << 20;
 /// Room for the other fields of a form.
 const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
 
-/// The longest error.
+/// A longer error is cut off: its message may repeat what the client has sent.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
 /// Answers all requests of S3, and `/_page/about`.
@@ -151,8 +151,14 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     let (mut head, body) = response.into_parts();
     let id = rand::random::<u64>();
     head.headers.insert("x-amz-request-id", id.into());
-    let text = to_bytes(body, ERROR_BYTES_MAX).await.unwrap_or_default();
+    let text = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let mut text = String::from_utf8_lossy(&text).into_owned();
+    if text.len() > ERROR_BYTES_MAX {
+        let kept = &text[..text.floor_char_boundary(ERROR_BYTES_MAX / 2)];
+        // Do not end inside an escape such as `&amp;`.
+        let kept = kept.rsplit_once('&').map_or(kept, |it| it.0);
+        text = format!("{kept}...</Message></Error>");
+    }
     // Only the beginning counts, since the rest of a message may be a name that the client has chosen.
     let says = |words: &str| text.contains(&format!("<Message>{words}"));
     // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
@@ -205,6 +211,16 @@ mod tests {
         let body = rewrite_error(error.map(Body::new), None).await.into_body();
         let text = String::from_utf8(to_bytes(body, ERROR_BYTES_MAX).await?.into())?;
         assert!(text.contains("too far. The clock of this node"), "{text}");
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn an_error_that_repeats_a_long_input_keeps_its_code() -> anyhow::Result<()> {
+        let error = s3_error!(InvalidArgument, "{}", "é&".repeat(9000)).to_http_response()?;
+        let body = rewrite_error(error.map(Body::new), None).await.into_body();
+        let text = String::from_utf8(to_bytes(body, ERROR_BYTES_MAX).await?.into())?;
+        assert!(text.contains("InvalidArgument</Code><Message>é&amp;"));
+        assert!(text.contains("é...</Message><RequestId>"));
         Ok(())
     }
 

@@ -3,9 +3,10 @@
 use std::io::{Write as _, stdout};
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use clap::{Subcommand, ValueEnum};
 use defish_core::limits::BUCKET_NAMES;
-use defish_core::model::{Key, Keys, Order, Question, Reply, Role};
+use defish_core::model::{Key, Keys, Order, Question, Reply, Role, Stores};
 use rand::distr::{Alphanumeric, SampleString as _};
 
 use crate::index::IndexClient;
@@ -55,7 +56,7 @@ fn bucket_name(name: &str) -> Result<String, &'static str> {
 
 /// `defish keys`: creates, lists or revokes the access keys with which S3 clients sign their requests. The keys are stored in the file
 /// index, and are changed by Raft commands ([`Order`]).
-pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
+pub async fn run(mut index: IndexClient, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create { name, role, bucket } => {
             let random = |length| Alphanumeric.sample_string(&mut rand::rng(), length);
@@ -66,6 +67,10 @@ pub async fn run(index: IndexClient, verb: Verb) -> anyhow::Result<()> {
                 role: role as i32,
                 bucket: bucket.unwrap_or_default(),
             };
+            // Tickets are opened in the name of a store. Any will do, but only with its latest start.
+            let Stores { stores } = index.query(Question::Stores(())).await?;
+            let store = stores.first().context("no store has started yet")?;
+            (index.owner.store, index.owner.start) = (store.id, store.start);
             let order = Order::MakeKey(key.clone());
             // `append_once` uses an idempotency key, so that a late retry cannot bring back a key that was revoked meanwhile.
             Arc::new(index).append_once::<Reply>(order).await?;
