@@ -69,6 +69,11 @@ pub fn index_of(state: &dyn Keys) -> model::Index {
     index.unwrap_or_default().unwrap_or_default()
 }
 
+/// The access key with this id, with its secret, which no query tells. `None`: there is none, or it cannot be read.
+pub fn key_of(state: &dyn Keys, id: &str) -> Option<model::Key> {
+    records::get(state, &records::named(records::KEY, id)).ok()?
+}
+
 /// The index as a program for the storage of the SDK: `Stored::open(folder, Defish)`. What it refuses has an answer, too;
 /// [`Outcome::Rejected`] is only for what it does not know.
 #[derive(Debug, Clone, Copy)]

@@ -486,7 +486,7 @@ choices! {
         UploadParts(ListParts) = [message, tag = "7"],
         /// All stores. Answer: [`Reply::Stores`].
         Stores(()) = [message, tag = "8"],
-        /// The key with this id, or all if it is empty. Answer: [`Reply::Keys`].
+        /// Whether the key with this id exists, or all keys if the id is empty. No secret is told. Answer: [`Reply::Keys`].
         Keys(String) = [string, tag = "9"],
         /// How much there is. Answer: [`Reply::Status`], without its secret.
         Status(()) = [message, tag = "10"],

@@ -7,7 +7,7 @@ use state_machine_sdk::stored::Keys;
 
 use crate::limits::{PAGE_BYTES, PARTS, RECORDS, SKIPPED_UPLOADS, check_most};
 use crate::model::{
-    self, Buckets, Disposal, Disposals, File, Found, Ids, Index, IndexResult, List, ListParts,
+    self, Buckets, Disposal, Disposals, File, Found, Ids, Index, IndexResult, Key, List, ListParts,
     Listed, Listing, MayDelete, Part, PartOf, Parts, Path, Question, Reply, Stores, Upload,
     UploadParts,
 };
@@ -45,14 +45,7 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
             let stores = values(records::all(keys, records::STORE)?);
             Reply::Stores(Stores { stores })
         }
-        // The access keys with which S3 clients sign their requests. An empty id asks for all of them.
-        Question::Keys(id) => {
-            let access_keys = match id.is_empty() {
-                true => values(records::all(keys, records::KEY)?),
-                false => Vec::from_iter(records::get(keys, &records::named(records::KEY, &id))?),
-            };
-            Reply::Keys(model::Keys { keys: access_keys })
-        }
+        Question::Keys(id) => Reply::Keys(public_keys(keys, &id)?),
         Question::Status(()) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
             // The record has the totals, and also the secret with which stores authenticate each other. A status must not show that.
@@ -60,6 +53,19 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
             Reply::Status(index)
         }
     })
+}
+
+/// What every reader of the log may know of the access keys. For an empty `id`: all keys, without their secrets. Otherwise an empty key
+/// if that one exists. It must not have the id, or a gateway of an earlier version would verify signatures with the empty secret.
+fn public_keys(state: &dyn Keys, id: &str) -> IndexResult<model::Keys> {
+    let mut keys: Vec<Key> = Vec::new();
+    if id.is_empty() {
+        keys = values(records::all(state, records::KEY)?);
+        keys.iter_mut().for_each(|it| it.secret.clear());
+    } else if state.get(&records::named(records::KEY, id))?.is_some() {
+        keys.push(Key::default());
+    }
+    Ok(model::Keys { keys })
 }
 
 fn values<M>(found: Vec<(Vec<u8>, M)>) -> Vec<M> {

@@ -11,8 +11,8 @@ use defish_core::Defish;
 use defish_core::limits::RECORDS;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
-    Command, Found, Holder, Ids, Order, Part, Parts, Path, Query, Question, Refusal, Reply, Store,
-    Stores, Why,
+    Command, Found, Holder, Ids, Key, Order, Part, Parts, Path, Query, Question, Refusal, Reply,
+    Store, Stores, Why,
 };
 use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
 use state_machine_sdk::Outcome;
@@ -226,6 +226,12 @@ impl IndexClient {
             Some(local) => local.query(ask)?,
             None => self.query_raft(ask, true).await?,
         })
+    }
+
+    /// An access key with its secret, from the state of this node, which may be a moment old.
+    pub fn local_key(&self, id: &str) -> Option<Key> {
+        let state = &self.local.as_ref()?.state;
+        state.read(|it| defish_core::key_of(it, id))
     }
 
     async fn query_raft(&self, ask: Question, is_stale: bool) -> IndexResult {

@@ -1,10 +1,11 @@
 //! The file store of a secure cluster.
 
+use defish_core::model::Question;
 use wire::tls::{AUTHORITY_FILE, Authority, SECURED_FILE};
 
 use crate::clients::{installed, use_by};
 use crate::cluster::Process;
-use crate::files::{AUTHORITY, Files, SOON};
+use crate::files::{AUTHORITY, Files, SOON, ask};
 
 #[test]
 fn a_stranger_reaches_no_byte() {
@@ -103,5 +104,17 @@ fn files_stay_when_a_cluster_becomes_secure() {
     files.says(3, &["put", &here, "photos/after"]);
     for name in ["before", "between", "after"] {
         files.says(1, &["get", &format!("photos/{name}"), &back]);
+    }
+}
+
+#[test]
+fn a_reader_of_the_log_learns_no_secret_of_a_key() {
+    let files = Files::started(1);
+    let [(_, id), (_, secret)] = &files.key[..] else {
+        panic!("{:?}", files.key)
+    };
+    for id in ["", id] {
+        let answer = ask(&files.cluster, &Question::Keys(id.into())).unwrap();
+        assert!(!format!("{answer:?}").contains(secret), "{answer:?}");
     }
 }

@@ -359,6 +359,7 @@ fn keys_and_stores(log: &mut History) {
         log.order(ticket, Order::MakeKey(key));
     }
     log.ask(Question::Keys("ID".into()));
+    log.ask(Question::Keys(String::new()));
     log.order(0, Order::RevokeKey("ID".into()));
     let report = Report {
         by: holder(3),

@@ -25,16 +25,22 @@ impl S3Auth for Node {
 impl Node {
     /// The key with this id. One that this node does not know may have been made a moment ago, so the log is asked then.
     async fn key(&self, id: &str) -> S3Result<Key> {
-        let known = self.index.query_stale(Question::Keys(id.to_owned()));
-        match key_among(known.await?, id) {
-            Err(_) => self.current_key(id).await,
-            found => found,
+        match self.index.local_key(id) {
+            Some(key) => Ok(key),
+            None => self.current_key(id).await,
         }
     }
 
     /// The key with this id, by a linearizable query: for requests that show no [`Path`] to the index.
     pub async fn current_key(&self, id: &str) -> S3Result<Key> {
-        key_among(self.index.query(Question::Keys(id.to_owned())).await?, id)
+        let Keys { keys } = self.index.query(Question::Keys(id.to_owned())).await?;
+        if id.is_empty() || keys.is_empty() {
+            let sentence = format!("there is no key {id:?}, or it was revoked");
+            return Err(s3_error!(InvalidAccessKeyId, "{sentence}"));
+        }
+        let sentence = "this node does not know the key yet. Nothing was changed: try again";
+        let key = self.index.local_key(id);
+        key.ok_or_else(|| s3_error!(ServiceUnavailable, "{sentence}"))
     }
 
     /// Authorizes an S3 request, and returns the path of the file `name` in `bucket`, with the access key as its signer. The key must
@@ -63,12 +69,6 @@ impl Node {
         path.signer = key.id;
         Ok(path)
     }
-}
-
-fn key_among(Keys { keys }: Keys, id: &str) -> S3Result<Key> {
-    let sentence = || format!("there is no key {id:?}, or it was revoked");
-    let key = keys.into_iter().find(|it| it.id == id);
-    key.ok_or_else(|| s3_error!(InvalidAccessKeyId, "{}", sentence()))
 }
 
 /// Whether a key is for this bucket, too.
