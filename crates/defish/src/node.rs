@@ -32,6 +32,8 @@ pub struct Node {
     pub disk: Arc<Disk>,
     /// The number of that store's present start, which the log has read.
     pub start: u64,
+    /// A store with a lower start is known only from a restored log. If it runs, it serves the old cluster, and deletes our parts.
+    pub first_start: u64,
     /// Which stores should be avoided.
     pub failures: Arc<Mutex<Failures>>,
 }
@@ -65,7 +67,8 @@ impl Node {
 
     /// Asks a store whether it is there, and remembers the result. Another store may have its address now.
     pub async fn is_there(&self, store: &Store) -> bool {
-        let is_there = self.peers.store_at(&store.address).await.ok() == Some(store.id);
+        let is_there = store.start >= self.first_start
+            && self.peers.store_at(&store.address).await.ok() == Some(store.id);
         let silent = &mut locked(&self.failures).silent;
         match is_there {
             true => silent.remove(&store.id),

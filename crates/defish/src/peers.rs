@@ -305,6 +305,7 @@ mod tests {
             peers: connect(security.tls().unwrap()),
             disk,
             start: 1,
+            first_start: 0,
             failures: Arc::default(),
         };
         let answer = |request| async move { answer(&served, request).await };

@@ -147,6 +147,7 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
         peers: connect_to_peers(Secret::new(&started.index.secret))?,
         disk,
         start,
+        first_start: started.index.first,
         failures: Arc::default(),
     };
 

@@ -11,7 +11,7 @@ use defish_core::model::{self, Going, Holder, Order, PutFile, Question, Reply, S
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::cluster::Process;
-use crate::files::{Files, SOON, ask, have_copies, order, stores};
+use crate::files::{Files, SOON, ask, have_copies, order, parts, stores};
 
 /// A process that ends when this is dropped, also if the test fails.
 struct Running(Child);
@@ -322,6 +322,34 @@ fn stores_that_are_restored_beside_their_old_cluster_keep_their_ids() {
                 (stores.len() == 2 && stores.iter().any(|it| it.address == address)).then_some(())
             });
     }
+}
+
+#[test]
+fn a_restored_cluster_does_not_count_on_stores_that_serve_the_old_one() {
+    let (old, mut new) = (Files::started(2), Files::new(2));
+    let (saved, here, data) = (old.file("saved"), old.file("here"), new.cluster.data(1));
+    old.cluster.says(&["snapshot", "save", &saved]);
+    let restore = [
+        "snapshot",
+        "restore",
+        &saved,
+        "--data",
+        data.to_str().unwrap(),
+    ];
+    new.cluster.says(&restore);
+    new.key = old.key.clone();
+    for node in [1, 2] {
+        new.cluster.start(node);
+        new.await_stores(node, 2 + node);
+    }
+    std::fs::write(&here, [7; 5000]).unwrap();
+    new.says(2, &["put", &here, "photos/cat.jpg"]);
+    let (_, part) = parts(&new.cluster).unwrap().pop_first().unwrap();
+    let old_stores = Vec::from_iter(stores(&old.cluster).unwrap().iter().map(|it| it.id));
+    assert!(!old_stores.iter().any(|it| part.is_on(*it)), "{part:?}");
+    new.cluster.eventually("they count as away", SOON, |it| {
+        stores(it)?.into_iter().find(|it| it.missing == old_stores)
+    });
 }
 
 #[test]

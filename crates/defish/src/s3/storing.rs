@@ -221,6 +221,12 @@ impl Replication {
         // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
         let needed = stores.len().clamp(1, LEAST_COPIES);
         let mut chosen = preferred_stores(id, &stores);
+        let listed = chosen.len();
+        chosen.retain(|it| it.start >= node.first_start);
+        if chosen.len() < needed.min(listed) {
+            let sentence = "too few nodes have started since the restore. Nothing was stored: start the others, or add a node";
+            return Err(s3_error!(ServiceUnavailable, "{sentence}"));
+        }
         chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
         chosen.sort_by_key(|it| node.has_failed(it.id));
         if chosen.len() < needed {
