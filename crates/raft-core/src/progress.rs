@@ -44,6 +44,8 @@ pub(crate) struct Progress {
     pub(crate) commit_told: Index,
     /// Since when the peer has kept up with the leader without a break.
     pub(crate) caught_up_since: Option<Time>,
+    /// Since when the peer says that its log is full, lacks entries, and has acknowledged no new one.
+    pub(crate) full_since: Option<Time>,
 }
 
 /// Whether the leader knows where the peer's log joins its own.
@@ -123,6 +125,7 @@ impl Progress {
         change(&mut self.last_contact);
         change(&mut self.last_progress);
         self.caught_up_since.iter_mut().for_each(&mut *change);
+        self.full_since.iter_mut().for_each(&mut *change);
         if let Mode::Probe {
             awaiting: Some(since),
             ..
@@ -197,6 +200,9 @@ impl Progress {
     /// offered a snapshot, it switches to pipelining (`Replicate`). Otherwise the acknowledged messages no longer count as in
     /// flight.
     pub(crate) fn acknowledged(&mut self, index: Index, now: Time) {
+        if index > self.match_index {
+            self.full_since = None;
+        }
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(self.match_index + 1);
         self.last_progress = now;

@@ -42,6 +42,8 @@ pub struct NodeView {
     /// Time since its last answer to this leader. If it has not answered yet: since the leader first wrote to
     /// it.
     pub silent_for: Duration,
+    /// For how long it has stored none of the entries that it lacks, while it says that its log is full.
+    pub full_for: Duration,
     /// The node has answered this leader.
     pub answered: bool,
     /// How long the node has kept up with the log without a break. None if it does not keep up.
@@ -51,10 +53,15 @@ pub struct NodeView {
 }
 
 impl NodeView {
-    /// Whether the node has answered this leader of late.
+    /// For how long the node has not helped to commit entries (rule: dead voter).
+    fn absent_for(&self) -> Duration {
+        self.silent_for.max(self.full_for)
+    }
+
+    /// Whether the node has answered this leader of late, and has room for its entries.
     fn answers(&self, view: &View<'_>) -> bool {
         self.answered
-            && self.silent_for < view.options.elect_timeout_max
+            && self.absent_for() < view.options.elect_timeout_max
             && self.silent_for <= view.contact
     }
 }
@@ -231,7 +238,9 @@ fn plan_leaves(view: &View<'_>) -> Option<Plan> {
 pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     let old_voters = &view.configuration.voters;
     let stopping = old_voters.intersection(view.stopping).count();
-    if stopping == 0 {
+    // If most voters are full, no change can be committed, and a stop must not wait for one.
+    let full = voters_where(view, |it| it.full_for >= view.options.elect_timeout_max);
+    if stopping == 0 || !view.configuration.is_quorum(|it| !full.contains(&it)) {
         return None;
     }
     let stays = |voter: &NodeId| !view.is_leaving_or_stopping(*voter) && view.hears(*voter);
@@ -279,7 +288,7 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
     if let Some(plan) = plan_stops(view) {
         // Case 1: the voter set will shrink. If only one voter would remain, wait for a dropped voter that was in contact a
         // moment ago. It may be restarting, and with it the data would stay on two disks.
-        let was_just_heard = |node: &NodeView| node.silent_for < STARTING_TIME;
+        let was_just_heard = |node: &NodeView| node.absent_for() < STARTING_TIME;
         let may_restart = |node| view.nodes.get(node).is_some_and(was_just_heard);
         let mut demoted_voters = view.configuration.voters.difference(&plan.voters);
         let one_may_return =
@@ -312,30 +321,34 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
 }
 
 fn longest_silent_voter(view: &View<'_>, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
-    let silence = |node: &NodeId| view.nodes.get(node).map(|measured| measured.silent_for);
+    let silence = |node: &NodeId| view.nodes.get(node).map(NodeView::absent_for);
     let others = voters.iter().copied().filter(|node| *node != view.leader);
     others.max_by_key(silence)
 }
 
-fn silent_voters(view: &View<'_>, limit: Duration) -> Vec<NodeId> {
-    let silent = |voter: &NodeId| view.nodes.get(voter).is_some_and(|n| n.silent_for >= limit);
+fn voters_where(view: &View<'_>, condition: impl Fn(&NodeView) -> bool) -> Vec<NodeId> {
+    let is_meant = |voter: &NodeId| view.nodes.get(voter).is_some_and(&condition);
     let voters = view.configuration.voters.iter().copied();
-    voters.filter(silent).collect()
+    voters.filter(is_meant).collect()
 }
 
-/// Replaces each voter that has been silent for `dead_server_timeout` by a learner that has caught up, as far as there are such
-/// learners (rule: dead voter). The silent voter is not removed: the caller makes it a learner. `None` if nobody can be replaced.
+/// Replaces each voter that has been silent or full for `dead_server_timeout` by a learner that has caught up, as far as there are such
+/// learners (rule: dead voter). That voter is not removed: the caller makes it a learner. `None` if nobody can be replaced.
 fn plan_replacement(view: &View<'_>) -> Option<Plan> {
     let limit = match test_injects_bug!(VoterDeadAtOnce) {
         true => view.options.elect_timeout_max,
         false => view.options.dead_server_timeout,
     };
-    let dead = silent_voters(view, limit);
+    let dead = voters_where(view, |it| it.absent_for() >= limit);
     let swaps: Vec<_> = dead.into_iter().zip(ready_learners(view)).collect();
     let (first, _) = swaps.first()?;
     let seconds = view.options.dead_server_timeout.as_secs_f32();
+    let (kind, lack) = match view.nodes.get(first)?.silent_for >= limit {
+        true => ("silent", "contact"),
+        false => ("full", "room for entries"),
+    };
     let reason = format!(
-        "{} silent voter(s) replaced, {first} first: no contact for {seconds} s",
+        "{} {kind} voter(s) replaced, {first} first: no {lack} for {seconds} s",
         swaps.len()
     );
     let mut plan = unchanged_plan(view, reason);
@@ -359,7 +372,7 @@ fn plan_removal(view: &View<'_>) -> Option<Plan> {
     let gone = |node: &&NodeId| view.nodes.get(node).is_some_and(|n| n.silent_for >= limit);
     let learners = view.configuration.learners.iter();
     plan.removed = learners.filter(gone).copied().collect();
-    let dead = silent_voters(view, limit);
+    let dead = voters_where(view, |it| it.silent_for >= limit);
     if let Some(first) = dead.first()
         && plan.voters.len() >= view.options.min_voters + 2
     {
@@ -405,11 +418,11 @@ fn plan_promotion(view: &View<'_>) -> Option<Plan> {
     Some(plan)
 }
 
-/// The silent learner that was heard last. A learner that may just be starting is left out: it will soon be a
+/// The learner that has been silent or full for the shortest time. A learner that may just be starting is left out: it will soon be a
 /// spare.
 fn absent_learner(view: &View<'_>) -> Option<NodeId> {
     let learners = view.configuration.learners.difference(view.leaving);
-    let silence = learners.filter_map(|node| Some((view.nodes.get(node)?.silent_for, *node)));
+    let silence = learners.filter_map(|node| Some((view.nodes.get(node)?.absent_for(), *node)));
     let absent = silence.filter(|(silence, _)| *silence >= STARTING_TIME);
     absent.min().map(|(_, node)| node)
 }

@@ -504,10 +504,15 @@ impl Raft {
     }
 
     /// Whether the leader must wait before it decides about *stops*: requests of nodes to shut down (rule: stops that shrink
-    /// the voters). It waits for two things. First, a moment for further stops, so that one change covers them all. Second,
+    /// the voters). It waits for three things. First, a moment for further stops, so that one change covers them all. Second,
     /// until each remaining voter has answered since the first stop, because a voter that has not may be down too.
+    /// Third, until it is clear whether a voter that calls its log full still stores entries: a new leader does not know that yet.
     fn must_wait_before_stops(&mut self, view: &View<'_>) -> bool {
         let (now, options) = (self.now, view.options);
+        let peers = self.leading().into_iter().flat_map(|it| &it.progress);
+        let voters = peers.filter(|(node, _)| view.configuration.is_voter(**node));
+        let mut full_since = voters.filter_map(|(_, it)| it.full_since);
+        let a_voter_may_be_full = full_since.any(|it| now.since(it) < options.elect_timeout_max);
         let Some(changes) = self.changes() else {
             return true; // This node does not lead, so it decides nothing.
         };
@@ -532,7 +537,9 @@ impl Raft {
         });
         let wait_begins_now = wait_until.is_some() && changes.gathers_until.is_none();
         changes.gathers_until = wait_until;
-        let waits = wait_until.is_some() || a_voter_is_unheard;
+        let waits = wait_until.is_some()
+            || a_voter_is_unheard
+            || (a_voter_may_be_full && first_stop_at.is_some());
         // Makes the leader check again in its next step.
         changes.needs_plan |= waits;
         if wait_begins_now {
@@ -725,6 +732,7 @@ fn node_view(peer: &Progress, now: Time, kept_up: Index) -> NodeView {
     let caught_up_since = peer.caught_up_since.filter(|_| peer.match_index >= kept_up);
     NodeView {
         silent_for: now.since(peer.last_contact),
+        full_for: now.since(peer.full_since.unwrap_or(now)),
         answered: peer.answered,
         caught_up_for: caught_up_since.map(|since| now.since(since)),
         healthy: !peer.health.disk_sick && !peer.health.state_machine_sick,

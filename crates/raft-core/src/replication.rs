@@ -249,7 +249,7 @@ impl Raft {
     /// The leader handles a follower's heartbeat reply. It records the follower's health, wall clock and newest readable log
     /// format, and counts the reply for the linearizable reads that wait for a round of heartbeats (§6.4).
     pub(crate) fn on_heartbeat_reply(&mut self, from: NodeId, reply: &HeartbeatReply) {
-        let now = self.now;
+        let (now, last_index) = (self.now, self.last().index);
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
@@ -258,6 +258,8 @@ impl Raft {
         };
         progress.note_contact(now);
         progress.health = reply.health;
+        let is_full = reply.health.log_full && progress.match_index < last_index;
+        progress.full_since = is_full.then(|| progress.full_since.unwrap_or(now));
         progress.format = reply.format;
         // Stored as an offset from this node's monotonic clock.
         progress.clock_at_zero_ms = at_zero_ms(reply.health.clock_ms, now);

@@ -89,6 +89,7 @@ fn set(numbers: impl IntoIterator<Item = u64>) -> BTreeSet<NodeId> {
 
 const WELL: NodeView = NodeView {
     silent_for: Duration::ZERO,
+    full_for: Duration::ZERO,
     answered: true,
     caught_up_for: Some(Duration::from_secs(5)),
     healthy: true,
@@ -224,6 +225,27 @@ fn a_dead_voter_is_replaced_by_a_spare() {
     scene.nodes.insert(node(3), silent(10));
     scene.nodes.insert(node(4), silent(10));
     assert_eq!(scene.plan(), None, "the spare is dead as well");
+}
+
+/// Rule: dead voter.
+#[test]
+fn a_full_voter_counts_as_dead_but_is_never_removed() {
+    let with_full_node = |mut scene: Scene| {
+        let full_for = scene.options.remove_server_timeout;
+        scene.nodes.insert(node(3), NodeView { full_for, ..WELL });
+        scene
+    };
+    assert_eq!(with_full_node(scene(1..=5, [])).plan(), None);
+    let mut spare = with_full_node(scene(1..=3, [4]));
+    assert_eq!(spare.plan().unwrap().voters, set([1, 2, 4]));
+    spare.nodes.insert(node(2), silent(10));
+    assert_eq!(spare.plan(), None, "no change could be committed");
+    let mut stop = with_full_node(scene(1..=3, []));
+    stop.stopping = set([2]);
+    let plan = stop.plan().unwrap();
+    assert_eq!(plan.voters, set([1]));
+    stop.carry_out(&plan);
+    assert_eq!(stop.plan().unwrap().voters, set(1..=3), "2 is back");
 }
 
 /// Rule: dead voter. Nothing is proposed while the healthy voters are no majority of the old or of the new.
@@ -584,6 +606,7 @@ fn any_view() -> impl Strategy<Value = NodeView> {
     (silence, caught_up, mostly, mostly).prop_map(|(silent, caught_up, answered, healthy)| {
         NodeView {
             silent_for: Duration::from_millis(silent),
+            full_for: Duration::ZERO,
             answered,
             // Who keeps up has answered.
             caught_up_for: caught_up.filter(|_| answered).map(Duration::from_millis),

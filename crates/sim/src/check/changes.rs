@@ -151,6 +151,7 @@ pub(super) fn check_contact(
     let replaced_too_soon = old
         .voters
         .difference(&new.voters)
+        .filter(|node| !is_full(raft, **node))
         .find(|node| replaces_dead_voter && silence(node) < MIN_SILENCE_OF_DEAD_VOTER);
     let error = if !majority_answers(&old.voters) || !majority_answers(&new.voters) {
         "and no majority answers (rule: dead voter)".to_owned()
@@ -164,13 +165,18 @@ pub(super) fn check_contact(
     fail("configuration", error)
 }
 
+/// Whether `node` has told this leader that its log is full. Then it may count as dead although it answers (rule: dead voter).
+pub(super) fn is_full(raft: &Raft, node: NodeId) -> bool {
+    raft.peers().get(&node).is_some_and(|it| it.health.log_full)
+}
+
 /// A check of the simulator. When voters announce that they shut down (`is_stopping`), the leader `id` may shrink the set of
 /// voters, by appending the configuration `new` at `index`, after `old`. Then at least one old voter must really be shutting down
 /// (rule: late news of a stop), and no new voter. And the cluster must tolerate more failures with the change than without it
 /// (rule: stops that shrink the voters).
 pub(super) fn check_shrinking(
     id: NodeId,
-    replied_recently: impl Fn(NodeId) -> bool,
+    stores_entries: impl Fn(NodeId) -> bool,
     is_stopping: impl Fn(NodeId) -> bool,
     old: &Configuration,
     (index, new): &(Index, Arc<Configuration>),
@@ -180,8 +186,7 @@ pub(super) fn check_shrinking(
         return Ok(());
     }
     // The old voters that are alive and stay up.
-    let remains =
-        |node: &&NodeId| !is_stopping(**node) && (**node == id || replied_recently(**node));
+    let remains = |node: &&NodeId| !is_stopping(**node) && (**node == id || stores_entries(**node));
     let remaining = old.voters.iter().filter(remains).count();
     // Without the change, `remaining - old_majority` more voters may fail. With it, `new_minority` may. So the test is
     // `new_minority > remaining - old_majority`, rearranged so that no unsigned number becomes negative.

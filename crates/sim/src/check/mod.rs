@@ -302,7 +302,8 @@ impl Checker {
         // that news.
         let check_shrinking = |counts_restarts_of_this_step| {
             let is_stopping = |node| self.behavior.stops(id, node, counts_restarts_of_this_step);
-            changes::check_shrinking(id, replied_recently, is_stopping, &old.1, &new)
+            let stores_entries = |node| replied_recently(node) && !changes::is_full(raft, node);
+            changes::check_shrinking(id, stores_entries, is_stopping, &old.1, &new)
         };
         check_shrinking(true).or_else(|_| check_shrinking(false))?;
         // The nodes must support a new log format or state machine version, and their clocks a change of the cluster's wall-clock

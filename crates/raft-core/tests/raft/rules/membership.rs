@@ -528,6 +528,45 @@ fn dead_is_ten_seconds_without_contact() {
     assert!(next.learners.contains(&node(3)) && next.removed.is_empty());
 }
 
+/// Rule: dead voter. A log at `MaxLogBytes` is called full, too, and still takes the leader's entries.
+#[test]
+fn a_full_voter_is_replaced_only_while_it_stores_nothing() {
+    let base = Configuration {
+        learners: voters(&[4]),
+        ..configuration(&[1, 2, 3])
+    };
+    let mut one = One::with(1, base, &[1], Options::default());
+    one.elect();
+    one.all_ack();
+    let term = one.raft.term();
+    let mut votes_after = |seconds: u32, log_full: bool, is_written: bool, stores: bool| {
+        for _ in 0..seconds * 4 {
+            one.wait(milliseconds(250));
+            if stores {
+                one.hear(3, ack(term, one.raft.last().index));
+            }
+            if is_written {
+                one.put("x");
+            }
+            let health = Health {
+                log_full,
+                ..Default::default()
+            };
+            one.hear(3, health_reply(term, health));
+            for peer in [2, 4] {
+                one.hear(peer, ack(term, one.raft.last().index));
+                one.hear(peer, heartbeat_reply(term, 0));
+            }
+        }
+        one.raft.configuration().1.voters.contains(&node(3))
+    };
+    assert!(votes_after(15, true, false, false), "it lacks nothing");
+    assert!(votes_after(15, true, true, true), "it is one entry behind");
+    assert!(votes_after(15, false, true, false), "it is only slow");
+    assert!(votes_after(9, true, true, false));
+    assert!(!votes_after(3, true, true, false));
+}
+
 /// Rule: dead voter. Two healthy voters of five are cut off for 15 s. Spares take their places; nobody is
 /// removed, and both are learners when they are back, and up to date at once.
 #[test]

@@ -91,6 +91,36 @@ fn stops_are_gathered_into_one_change() {
     assert_eq!(next.removed, BTreeSet::new());
 }
 
+/// Rule: dead voter. The leader has heard only just now that some voters are full, as after a hand-over. If they are the majority,
+/// no change can be committed.
+#[test]
+fn a_stop_does_not_count_on_full_voters() {
+    for (full, left) in [(&[3][..], &[1][..]), (&[2, 3], &[1, 2, 3])] {
+        let mut one = leader_of(3);
+        one.put("x");
+        let (term, mut effects) = (one.raft.term(), Vec::new());
+        for round in 0..20 {
+            for peer in [2, 3] {
+                let log_full = full.contains(&peer);
+                let health = message::Health {
+                    log_full,
+                    ..Default::default()
+                };
+                effects.extend(one.hear(peer, health_reply(term, health)));
+                if !log_full {
+                    effects.extend(one.hear(peer, ack(term, one.raft.last().index)));
+                }
+            }
+            if round == 0 {
+                assert_eq!(may_end(&one.settle(stop(2, 1))), []);
+            }
+            effects.extend(one.wait(milliseconds(250)));
+        }
+        assert_eq!(may_end(&effects), [2]);
+        assert_eq!(one.raft.committed_configuration().1.voters, voters(left));
+    }
+}
+
 /// Rule: stops that shrink the voters. The answer to one that stops is lost, so it asks again after another one has begun to
 /// stop. The leader gathers anew: the others may stop with the second one.
 #[test]
