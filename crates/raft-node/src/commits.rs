@@ -533,6 +533,9 @@ impl Commits {
         if let Stage::Hello(mut epoch) = std::mem::replace(&mut self.stage, Stage::WaitingForHost) {
             self.diverged_up_to = None;
             epoch.hello.applied = position;
+            if self.failing_entry.0 <= position.index {
+                self.failing_entry = (0, 0);
+            }
             self.stage = Stage::Ready(epoch);
         }
     }

@@ -54,6 +54,9 @@ use crate::shared::receipts::ReceiptBook;
 use crate::shared::securing::note_plain_text;
 use crate::shared::waiters::Waiters;
 
+/// Name of the alarm while a follower waits for room on its disk.
+pub const ROOM_ALARM: &str = "room";
+
 /// The state of the core, as the driver publishes it.
 #[derive(Clone, Debug)]
 pub struct CoreView {
@@ -562,7 +565,7 @@ impl DaemonState {
         let is_new = self.core.send_if_modified(|core| {
             core.rolled_back.len() < MAX_PEERS && Arc::make_mut(&mut core.rolled_back).insert(peer)
         });
-        if is_new {
+        if is_new && !self.core().latest.has_left(peer) {
             let sentence = format!(
                 "{} ({peer}) reports less than it did before: its disk has lost what it promised. It \
                  must take a new id",
@@ -614,6 +617,24 @@ impl DaemonState {
     /// Whether the alarm of that name is raised.
     pub fn has_alarm(&self, name: &str) -> bool {
         locked(&self.alarms).contains_key(name)
+    }
+
+    /// Fails if this node lacks the entry at `index`, and cannot take it now. To wait for it would only keep a client from other nodes.
+    pub fn check_room_for(&self, index: Index) -> Result<(), String> {
+        let is_missing = self.core.borrow().durable < index;
+        if is_missing && self.has_alarm(ROOM_ALARM) {
+            return Err(format!(
+                "the disk of this node is full, so it lacks entry {index}: ask another node, and free some space here"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Clears the alarms about a node that has left. It cannot end them itself any more.
+    pub fn clear_alarms_about(&self, peer: NodeId) {
+        for name in ["rolled-back", "format"] {
+            self.alarm(format!("{name} {peer}"), None);
+        }
     }
 
     /// All alarms, for people.

@@ -195,8 +195,8 @@ async fn revoke(client: &mut Client, name: &str) -> Result<Output, ClientError> 
     };
     client.credentials(Some(revoked)).await?;
     let sentence = format!(
-        "Revoked {name:?}: no node accepts this credential any more. Join tokens that its owner has seen are still good: see \
-         raft-client secure tokens"
+        "Revoked {name:?}: no node accepts this credential any more. A node that is cut off or behind learns that later. \
+         Join tokens that its owner has seen are still good: see raft-client secure tokens"
     );
     let mut output = Output::line(sentence.as_bytes());
     if !listed.iter().any(|it| it.name == name) {

@@ -363,6 +363,18 @@ fn a_state_that_went_astray_is_replaced_before_anything_else() {
     assert_eq!(batch(&mut commits, later(2), &here, 20).0, 10);
 }
 
+#[test]
+fn a_snapshot_that_passes_a_poison_entry_ends_it() {
+    let mut here = log(1, 20);
+    let mut commits = begun(&here);
+    commits.failing_entry = (3, POISON_ATTEMPTS);
+    commits.over(Over::Unreachable("it has died".to_owned()));
+    assert!(matches!(commits.next(Time(0), &here), Next::Close(_)));
+    (here.first, here.covered) = (10, 9);
+    take_in(&mut commits, Time(0) + BACKOFF.1, &here, at(2));
+    assert_eq!(commits.poison(), None);
+}
+
 /// There is a snapshot of another node, which the state machine needs first.
 fn take_in(commits: &mut Commits, now: Time, here: &Here, applied: Position) {
     let covered = at(here.covered);

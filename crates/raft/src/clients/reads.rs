@@ -147,6 +147,8 @@ impl Reads {
         index: Index,
         deadline: Instant,
     ) -> Result<Option<Queries>, CallError> {
+        let room = self.shared.check_room_for(index);
+        room.map_err(|it| (ErrorKind::StateMachineDown, it))?;
         // First wait briefly for a state machine that is just restarting. Then `machine` is a watch channel with its status.
         let mut machine = machine_in_use(&self.shared, deadline).await?;
         // Stop waiting, too, if it disconnects (no `queries`), or if its disk is full (`lacks_room`).

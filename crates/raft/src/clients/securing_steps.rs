@@ -85,7 +85,9 @@ async fn step(
 /// file is wrong if a crash has emptied it, or if this node has joined or has got a new authority during the switch to TLS.
 async fn correct_marker(shared: &DaemonState) {
     let (data, is_heard) = (&shared.config.data_dir, *shared.hears_plain_text.borrow());
-    if shared.identity().is_none() || heard_plain_text(data) == is_heard {
+    // `end_plain_text` is about to write the file, and must not be delayed.
+    let is_closing = is_heard && shared.agreement.borrow().closed;
+    if shared.identity().is_none() || is_closing || heard_plain_text(data) == is_heard {
         return;
     }
     // A node that catches up passes through old agreements. These must not allow plain text again.

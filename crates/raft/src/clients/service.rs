@@ -320,7 +320,12 @@ impl ClientService {
         let inspection = self.shared.inspect_core().await;
         let facts = Facts::gather(&self.shared, inspection.as_ref());
         let reason = facts.why_not().unwrap_or_else(|| {
-            "the cluster serves, and this took longer than was allowed".to_owned()
+            let peers = inspection.iter().flat_map(|it| &it.peers);
+            let full = peers.filter(|(_, it)| it.health.log_full);
+            match &*self.shared.names_of(&full.map(|(id, _)| *id).collect()) {
+                "" => "the cluster serves, and this took longer than was allowed".to_owned(),
+                names => format!("perhaps because the log of {names} has no room"),
+            }
         });
         say!(info, "PUTENTRY-X", "timed out: {reason}");
         let lacks_majority = matches!(facts.voters, Some((_, _, false)));
@@ -334,7 +339,8 @@ impl ClientService {
         if let Some(reason) = Facts::gather(&self.shared, None).why_not() {
             return Some(reason);
         }
-        if let Err((_, sentence)) = self.reads.read_index(deadline).await {
+        let index = self.reads.read_index(deadline).await.map_err(|it| it.1);
+        if let Err(sentence) = index.and_then(|it| self.shared.check_room_for(it)) {
             return Some(sentence);
         }
         let Some(leader) = self.shared.leader() else {

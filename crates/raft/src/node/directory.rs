@@ -92,8 +92,8 @@ impl Directory {
             let part = config.data_dir.join(format!("{RESTORE_FILE}{PART_SUFFIX}"));
             anyhow::ensure!(
                 !config::may_exist(&part) || !Identity::is_empty_on(&*self.disk)?,
-                "`raft-client snapshot restore` has not finished here, so this node has not started. Stop the node, and run that \
-                 command again if it has ended. To start without the snapshot, remove {}",
+                "`raft-client snapshot restore` has not finished here, so this node has not started. Stop the node, move the \
+                 folders member, raft and state-machine elsewhere, and restore again. To start without the snapshot, remove {}",
                 part.display()
             );
             return Ok(None);

@@ -19,6 +19,9 @@ use crate::shared::{DaemonState, Ending};
 /// Name of the alarm while the disk is full.
 const FULL_ALARM: &str = "disk-full";
 
+/// Name of the alarm while there is no room for the identity file.
+const BIND_ALARM: &str = "identity";
+
 /// Name of the alarm while entries cannot be read.
 const READ_ALARM: &str = "log-read";
 
@@ -56,8 +59,6 @@ impl Disk {
         // The disk thread calls this with the result of its writes.
         let on_written = move |result: Result<Persisted, WriteError>| match result {
             Ok(persisted) => {
-                // `None` clears the alarm.
-                daemon.alarm(FULL_ALARM, None);
                 // The witness is a file in another folder, by which a later start notices a lost log. `begin` creates it if necessary.
                 // It must exist before this report lets the node vote or acknowledge, so wait here while the disk is full.
                 while let Err(failure) = witness_file.begin() {
@@ -67,6 +68,8 @@ impl Disk {
                     daemon.alarm(FULL_ALARM, Some(failure.to_string()));
                     std::thread::sleep(ROOM_INTERVAL);
                 }
+                // `None` clears the alarm.
+                daemon.alarm(FULL_ALARM, None);
                 durable_sender.send_replace(persisted);
             }
             Err(full @ WriteError::Full(_)) => daemon.alarm(FULL_ALARM, Some(full.to_string())),
@@ -121,10 +124,13 @@ impl Disk {
                 match written.map_err(|error| error.to_string())? {
                     // The disk is full, or too many files are open.
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
-                        shared.alarm(FULL_ALARM, Some(failure.to_string()));
+                        shared.alarm(BIND_ALARM, Some(failure.to_string()));
                         tokio::time::sleep(ROOM_INTERVAL).await;
                     }
-                    written => return written.map_err(|error| error.to_string()),
+                    written => {
+                        shared.alarm(BIND_ALARM, None);
+                        return written.map_err(|error| error.to_string());
+                    }
                 }
             }
         }

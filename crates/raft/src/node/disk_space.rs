@@ -1,11 +1,12 @@
 //! Whether the log may grow.
 //!
 //! A leader refuses entries of clients when the log has reached `MaxLogBytes`, or when only the reserve is left on the
-//! file system. Elections and configuration changes may use the reserve.
+//! file system. Elections and its own configuration entries may use the reserve.
 //!
 //! A follower cannot refuse the leader's entries. While there is no room, it stops reading the AppendEntries streams,
 //! and checks once a second whether there is room again. It still votes and answers heartbeats. The entries wait at the
-//! leader, which treats this node like any slow follower. If the disk becomes full in spite of this, the disk's thread
+//! leader, which gives the vote of this node to a spare, if it has one (rule: dead voter).
+//! If the disk becomes full in spite of this, the disk's thread
 //! keeps its writes and tries again.
 
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use raft_disk::{Disk as _, RealDisk};
 
 use crate::limits::{DISK_RESERVE_BYTES, ROOM_INTERVAL, ROOM_MEASURED};
 use crate::locked;
-use crate::shared::DaemonState;
+use crate::shared::{DaemonState, ROOM_ALARM};
 
 pub struct DiskSpace {
     directory: PathBuf,
@@ -38,8 +39,14 @@ struct Measured {
     admitted: u64,
 }
 
-/// Name of the alarm while a follower waits for room.
-const ROOM_ALARM: &str = "room";
+/// Clears [`ROOM_ALARM`] when the wait for room ends. It also ends when the leader's stream is closed.
+struct WaitsForRoom<'a>(&'a DaemonState);
+
+impl Drop for WaitsForRoom<'_> {
+    fn drop(&mut self) {
+        self.0.alarm(ROOM_ALARM, None);
+    }
+}
 
 impl DiskSpace {
     /// Watches the log in `directory`. `usage` is the number of bytes that the log takes, which the log
@@ -141,11 +148,12 @@ impl DiskSpace {
             return;
         };
         let sentence = format!("{sentence}. Until then this node takes no entries from its leader");
-        shared.alarm(ROOM_ALARM, Some(sentence));
+        let _waiting = WaitsForRoom(shared);
         while self.admit_to_disk(bytes).is_err() {
+            // Each time, because the end of another stream's wait clears it.
+            shared.alarm(ROOM_ALARM, Some(sentence.clone()));
             tokio::time::sleep(ROOM_INTERVAL).await;
         }
-        shared.alarm(ROOM_ALARM, None);
     }
 }
 
@@ -186,5 +194,19 @@ mod tests {
                 .unwrap_err()
                 .contains("full but for the reserve")
         );
+    }
+
+    #[tokio::test]
+    async fn the_alarm_ends_when_nobody_waits_any_more() {
+        let (directory, shared) = (
+            tempfile::tempdir().unwrap(),
+            crate::shared::tests::new_node(),
+        );
+        let space = DiskSpace::new(directory.path().to_owned(), u64::MAX, 64, Arc::default());
+        let mut waiting = Box::pin(space.wait(u64::MAX / 2, &shared));
+        assert_eq!(futures_util::FutureExt::now_or_never(&mut waiting), None);
+        assert!(shared.check_room_for(0).is_ok() && shared.check_room_for(1).is_err());
+        drop(waiting);
+        assert_eq!(shared.check_room_for(1), Ok(()));
     }
 }

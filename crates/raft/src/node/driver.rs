@@ -641,6 +641,9 @@ impl Driver {
         // Each configuration carries the cluster's security settings (the "agreement"). Apply those of a new one.
         if !Arc::ptr_eq(&latest, &self.parts.shared.core.borrow().latest) {
             self.parts.shared.adopt_agreement(&latest.agreement);
+            for node in latest.removed.iter().filter(|it| latest.has_left(**it)) {
+                self.parts.shared.clear_alarms_about(*node);
+            }
             // Only the leader that has made a change reports it: a node that starts or catches up would take old ones for new.
             if raft.role() == RoleName::Leader && self.parts.shared.leads() {
                 news::report_members(&self.parts.shared, &latest);

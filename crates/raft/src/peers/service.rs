@@ -436,8 +436,9 @@ impl PeerService {
 
     /// Raises an alarm while the peer's program is too old to read this cluster's log.
     fn check_format(&self, peer: NodeId, theirs: Format) {
-        let needed = self.shared.core().latest.format();
-        let sentence = (theirs < needed).then(|| {
+        let latest = self.shared.core().latest;
+        let needed = latest.format();
+        let sentence = (theirs < needed && !latest.has_left(peer)).then(|| {
             format!(
                 "{} ({peer}) runs a program that is too old for this cluster: it reads format {theirs} of the \
                  log, which has format {needed} by now. Start the present version on that node; its data stay",

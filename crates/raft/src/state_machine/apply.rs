@@ -267,6 +267,7 @@ impl Apply {
     /// If its state had differed from that of the other nodes (`quarantine`), it gets entries but no queries, until a new comparison
     /// has passed.
     async fn begin(&mut self, applied: Index) {
+        self.clear_poison_if_passed();
         // The file that marks a wrong state stays until a comparison has passed: the new state may be as wrong as the old one.
         if self.shared.machine.borrow().quarantine.is_none() {
             quarantine::forget(&self.shared).await;
@@ -467,11 +468,7 @@ impl Apply {
         if is_new_timer {
             self.notify_driver().await;
         }
-        // `poison` is the index of an entry at which it kept failing, or 0. That entry has now been applied or skipped.
-        if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
-            self.set_poison(0);
-            self.shared.alarm(POISON_ALARM, None);
-        }
+        self.clear_poison_if_passed();
         // Raises an alarm if this node has applied an entry that the other nodes have skipped.
         self.warn_of_contradictions();
         // Too many client sessions are open, so a leader expires some.
@@ -547,6 +544,14 @@ impl Apply {
             machine.version = apply_state.version_at(apply_state.recorded + 1);
             change(machine);
         });
+    }
+
+    /// Ends the alarm about an entry at which the state machine kept failing, if that is now applied, skipped, or in a snapshot.
+    fn clear_poison_if_passed(&self) {
+        if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
+            self.set_poison(0);
+            self.shared.alarm(POISON_ALARM, None);
+        }
     }
 
     fn set_poison(&self, index: Index) {

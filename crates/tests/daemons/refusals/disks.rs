@@ -428,6 +428,67 @@ fn a_follower_with_a_full_disk_lags_and_catches_up() {
     drop(cluster);
 }
 
+/// Three voters, of which the third takes no entries, and a fourth node that is not started.
+fn with_full_follower() -> Option<(Cluster, Vec<Mount>)> {
+    let (mounts, mut cluster) = with_small_disks(4, &[3], "size=32m")?;
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.wait_for_voters(3, SOON);
+    // Less than the reserve is left. So the log takes nothing, and the state machine has no error.
+    let disk = rustix::fs::statvfs(mounts[0].path()).unwrap();
+    let ballast = vec![0; (disk.f_bavail * disk.f_frsize) as usize - (3 << 19)];
+    std::fs::write(mounts[0].path().join("ballast"), ballast).unwrap();
+    cluster.eventually("it takes no entries", SOON, |cluster| {
+        cluster.put(1, "PUT a 1").ok()?;
+        let mut alarms = cluster.status(3)?.alarms.into_iter();
+        alarms.find(|it| it.contains("takes no entries"))
+    });
+    Some((cluster, mounts))
+}
+
+#[test]
+fn a_full_follower_sends_readers_and_watchers_away() {
+    let Some((cluster, _mounts)) = with_full_follower() else {
+        return;
+    };
+    let mut client = cluster.client(3);
+    let watch = async {
+        let request = pb::WatchRequest {
+            query: "WATCH".into(),
+            ..pb::WatchRequest::default()
+        };
+        let mut replies = client.watch(request).await?.into_inner();
+        while replies.message().await?.is_some() {}
+        Ok::<_, tonic::Status>(())
+    };
+    let end = cluster.block_on(async { tokio::time::timeout(2 * SOON, watch).await });
+    let end = end.expect("the watch ends").unwrap_err();
+    assert_eq!(detail_of(&end).unwrap().kind(), ErrorKind::WatchEnded);
+    let read = pb::QueryRequest {
+        query: "GET a".into(),
+        ..pb::QueryRequest::default()
+    };
+    let refusal = cluster.block_on(client.query(read)).unwrap_err();
+    assert!(refusal.message().contains("this node is full"), "{refusal}");
+}
+
+#[test]
+fn a_full_follower_is_replaced_by_a_spare() {
+    let Some((mut cluster, _mounts)) = with_full_follower() else {
+        return;
+    };
+    cluster.start(4);
+    cluster.eventually("it loses its vote", SOON, |cluster| {
+        let mut nodes = cluster.status(1)?.nodes.into_iter();
+        let learner = nodes.find(|it| it.standing == "learner")?;
+        (cluster.number_of(&learner.node?.node_id)? == 3).then_some(())
+    });
+    cluster.eventually("the change is committed", SOON, |it| {
+        it.put(1, "PUT a 2").ok()
+    });
+    cluster.kill(2);
+    cluster.eventually("writes go on", SOON, |it| it.put(1, "PUT a 3").ok());
+}
+
 #[test]
 fn a_log_at_its_limit_refuses_writes_until_the_limit_is_raised() {
     let mut cluster = Cluster::new(1);

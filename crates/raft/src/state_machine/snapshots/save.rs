@@ -192,6 +192,8 @@ impl Snapshots {
             if let Some(position) = newest.filter(|position| position.index >= index) {
                 return Ok(position);
             }
+            let room = self.shared.check_room_for(index);
+            room.map_err(|it| (ErrorKind::NoSnapshot, it))?;
             // The state machine must be connected, and support snapshots.
             self.check_machine(deadline).await?;
             // Asks the task that applies entries to take one.
