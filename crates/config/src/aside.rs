@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 /// The file by which a daemon locks its folder.
 const LOCK_FILE: &str = "lock";
 
+/// A folder gets a name with this ending before it is removed. Otherwise a recovery might try to read one that is half gone.
+const BEING_REMOVED: &str = ".being-removed";
+
 /// How many numbers are tried to find a free name. Usually the first one is free.
 const MOST_FOLDERS: u32 = 1000;
 
@@ -69,7 +72,11 @@ fn move_contents(
     let (moved_last, others): (Vec<_>, Vec<_>) =
         names?.into_iter().partition(|file| file == identity_file);
     // The daemon locks the folder by the lock file, and `lost+found` belongs to the file system.
-    let stays = [LOCK_FILE, "lost+found"];
+    let stays = [
+        LOCK_FILE,
+        "lost+found",
+        &format!("{program}{BEING_REMOVED}"),
+    ];
     for files in [others, moved_last] {
         for file in files {
             let text = file.to_string_lossy();
@@ -97,8 +104,7 @@ fn is_aside(name: &str, program: &str) -> bool {
 /// # Errors
 /// A folder cannot be removed. Some of its files may be gone; the next call tries again.
 pub fn remove_older_aside(program: &str, newest: &Path) -> io::Result<Vec<PathBuf>> {
-    // Each folder gets this name first. Otherwise a recovery would try to read one that is half removed.
-    let being_removed = newest.with_file_name(format!("{program}.being-removed"));
+    let being_removed = newest.with_file_name(format!("{program}{BEING_REMOVED}"));
     if being_removed.exists() {
         fs::remove_dir_all(&being_removed)?;
     }
