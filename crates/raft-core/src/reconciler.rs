@@ -95,6 +95,12 @@ impl View<'_> {
         self.leaving.contains(&node) || self.stopping.contains(&node)
     }
 
+    /// Whether the node has had no room for its entries for a while.
+    fn is_full(&self, node: NodeId) -> bool {
+        let node = self.nodes.get(&node);
+        node.is_some_and(|it| it.full_for >= self.options.elect_timeout_max)
+    }
+
     /// Whether the node is the leader, or has answered it of late.
     fn hears(&self, node: NodeId) -> bool {
         node == self.leader || self.nodes.get(&node).is_some_and(|node| node.answers(self))
@@ -239,8 +245,7 @@ pub fn plan_stops(view: &View<'_>) -> Option<Plan> {
     let old_voters = &view.configuration.voters;
     let stopping = old_voters.intersection(view.stopping).count();
     // If most voters are full, no change can be committed, and a stop must not wait for one.
-    let full = voters_where(view, |it| it.full_for >= view.options.elect_timeout_max);
-    if stopping == 0 || !view.configuration.is_quorum(|it| !full.contains(&it)) {
+    if stopping == 0 || !view.configuration.is_quorum(|it| !view.is_full(it)) {
         return None;
     }
     let stays = |voter: &NodeId| !view.is_leaving_or_stopping(*voter) && view.hears(*voter);
@@ -306,7 +311,9 @@ pub fn patience_of_stops(view: &View<'_>, waiting: &BTreeSet<NodeId>) -> Duratio
     }
     // Case 3: no reachable voter remains. Perhaps an operator is replacing all nodes at once. Wait as long as allowed for a
     // node that is about to join, or for a reachable learner. For any other member, wait as long as a node needs to start.
-    let may_join = |node: &NodeId| stays(node) && !view.configuration.removed.contains(node);
+    let may_join = |node: &NodeId| {
+        stays(node) && !view.is_full(*node) && !view.configuration.removed.contains(node)
+    };
     if view.joinable.iter().any(may_join) {
         return MAX_STOP_GRACE;
     }

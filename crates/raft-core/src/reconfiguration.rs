@@ -232,6 +232,26 @@ impl Raft {
         stop.until = stop.until.max(now + grace.min(MAX_STOP_GRACE));
         stop.requests.push(request);
         changes.request_replanning();
+        self.probe_full_voters();
+    }
+
+    /// In an idle cluster a voter with a full disk lacks no entry, and seems to help. An empty entry shows whether it does.
+    fn probe_full_voters(&mut self) {
+        let (now, configuration) = (self.now, self.configuration().1);
+        let may_append = self.may_reconfigure() && !self.log_full;
+        let Some(leading) = self.leading_mut().filter(|_| may_append) else {
+            return;
+        };
+        let mut is_in_doubt = false;
+        for (node, peer) in &mut leading.progress {
+            if configuration.is_voter(*node) && peer.health.log_full && peer.full_since.is_none() {
+                (peer.full_since, is_in_doubt) = (Some(now), true);
+            }
+        }
+        if is_in_doubt {
+            self.append_as_leader(Payload::Noop);
+            self.replicate_to_all();
+        }
     }
 
     /// Remembers the number of starts that a peer has reported.

@@ -246,6 +246,10 @@ fn a_full_voter_counts_as_dead_but_is_never_removed() {
     assert_eq!(plan.voters, set([1]));
     stop.carry_out(&plan);
     assert_eq!(stop.plan().unwrap().voters, set(1..=3), "2 is back");
+    let mut last = with_full_node(scene(1..=3, []));
+    (last.stopping, last.joinable) = (set([1, 2]), set([3]));
+    let patience = patience_of_stops(&last.view(), &last.stopping);
+    assert!(patience < MAX_STOP_GRACE, "3 will not take over");
 }
 
 /// Rule: dead voter. Nothing is proposed while the healthy voters are no majority of the old or of the new.

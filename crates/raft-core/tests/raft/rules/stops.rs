@@ -91,18 +91,17 @@ fn stops_are_gathered_into_one_change() {
     assert_eq!(next.removed, BTreeSet::new());
 }
 
-/// Rule: dead voter. The leader has heard only just now that some voters are full, as after a hand-over. If they are the majority,
-/// no change can be committed.
+/// Rule: dead voter. The cluster is idle, so the full voters lack no entry when the stop comes. If they are the majority, no
+/// change can be committed.
 #[test]
 fn a_stop_does_not_count_on_full_voters() {
     for (full, left) in [(&[3][..], &[1][..]), (&[2, 3], &[1, 2, 3])] {
         let mut one = leader_of(3);
-        one.put("x");
         let (term, mut effects) = (one.raft.term(), Vec::new());
         for round in 0..20 {
             for peer in [2, 3] {
                 let log_full = full.contains(&peer);
-                let health = message::Health {
+                let health = Health {
                     log_full,
                     ..Default::default()
                 };
