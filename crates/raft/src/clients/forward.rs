@@ -29,7 +29,7 @@ use crate::limits::{
 use crate::locked;
 use crate::net;
 use crate::say;
-use crate::shared::DaemonState;
+use crate::shared::{DaemonState, ROOM_ALARM};
 
 pub struct Forwarder {
     shared: Arc<DaemonState>,
@@ -222,6 +222,11 @@ impl Forwarder {
         status: Status,
     ) -> Result<Retry, Status> {
         match detail_of(&status).map(|detail| detail.kind()) {
+            // The leader also refuses a node that has not stored the latest revocation. This one cannot store it, so let the client move on.
+            Some(ErrorKind::NotLeader) if self.shared.has_alarm(ROOM_ALARM) => {
+                let sentence = "the disk of this node is full, and the leader refuses what it forwards: ask another node";
+                return Err(self.status(ErrorKind::NoLeader, sentence));
+            }
             Some(ErrorKind::NotLeader | ErrorKind::NoLeader) => return Ok(Retry::Untouched),
             // Retry only if that is safe, and there is time for the pause before it. Otherwise the next arm returns the leader's
             // error.

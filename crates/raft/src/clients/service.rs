@@ -349,12 +349,19 @@ impl ClientService {
         if leader == self.shared.id {
             return None;
         }
-        // Writes also need the leader's state machine, so ask for the leader's status. There is only one attempt.
-        let asked = self.forwarder.call(leader, deadline, IfBroken::NoRetry, {
-            |mut client, _| async move { client.status(pb::StatusRequest {}).await }
-        });
+        // Writes also need the leader's state machine, so ask for the leader's status.
+        let ask = || {
+            self.forwarder.call(leader, deadline, IfBroken::Harmless, {
+                |mut client, _| async move { client.status(pb::StatusRequest {}).await }
+            })
+        };
+        let mut answer = ask().await;
+        // The connection may be from before a restart of the leader.
+        if matches!(answer, Ok(Err(_))) && Instant::now() < deadline {
+            answer = ask().await;
+        }
         let name = self.shared.name_of(leader);
-        match asked.await {
+        match answer {
             Ok(Ok(status)) => {
                 let reason = status.into_inner().not_serving;
                 (!reason.is_empty())
