@@ -224,7 +224,7 @@ impl Replication {
         let listed = chosen.len();
         chosen.retain(|it| it.start >= node.first_start);
         if chosen.len() < needed.min(listed) {
-            let sentence = "too few nodes have started since the restore. Nothing was stored: start the others, or add a node";
+            let sentence = "too few nodes have started since the restore or recovery. Nothing was stored: start the others, or add a node";
             return Err(s3_error!(ServiceUnavailable, "{sentence}"));
         }
         chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
