@@ -6,8 +6,7 @@
 //! A follower cannot refuse the leader's entries. While there is no room, it stops reading the AppendEntries streams,
 //! and checks once a second whether there is room again. It still votes and answers heartbeats. The entries wait at the
 //! leader, which gives the vote of this node to a spare, if it has one (rule: dead voter).
-//! If the disk becomes full in spite of this, the disk's thread
-//! keeps its writes and tries again.
+//! If the disk becomes full in spite of this, the disk's thread keeps its writes and tries again.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -14,9 +14,9 @@ use crate::cluster::recovery;
 use crate::convert::{millis, millis_u32};
 use crate::locked;
 use crate::reports::readiness::Facts;
-use crate::shared::DaemonState;
 use crate::shared::credentials::expiry_warnings;
 use crate::shared::inbox::Inspection;
+use crate::shared::{DaemonState, ROOM_ALARM};
 
 /// A new leader names no node that has not reported any version yet before it has led for so long.
 const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
@@ -40,6 +40,7 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
     let machine = shared.machine.borrow().clone();
     let fsync_time = inspection.as_ref().map(|inspection| inspection.health.sync);
     let mut alarms = alarms(shared, configuration, view);
+    alarms.extend(inspection.as_ref().and_then(|it| full_disk(shared, it)));
     alarms.extend(inspection.as_ref().and_then(|it| newer_version(shared, it)));
     alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
     // Cluster-wide warnings come only from the leader: credentials that expire soon, and an unfinished switch to TLS.
@@ -155,6 +156,18 @@ fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView
         alarms.push(OPEN_WARNING.to_owned());
     }
     alarms
+}
+
+/// Warns of a full disk before an entry has to wait for it: in an idle cluster, nothing else shows it.
+fn full_disk(shared: &DaemonState, inspection: &Inspection) -> Option<String> {
+    let config = &shared.config;
+    // The core also calls a log full that has reached `MaxLogBytes`.
+    let is_at_limit =
+        shared.core().log_bytes + config.max_entry_bytes as u64 > config.max_log_bytes;
+    (inspection.health.log_full && !is_at_limit && !shared.has_alarm(ROOM_ALARM)).then(|| {
+        let data = config.data_dir.display();
+        format!("the disk of the log in {data} is full, or nearly so: free some space")
+    })
 }
 
 /// A warning for `status` during a rolling upgrade. The cluster switches to a newer version of the state machine only when all nodes

@@ -437,6 +437,10 @@ fn with_full_follower() -> Option<(Cluster, Vec<Mount>)> {
     let disk = rustix::fs::statvfs(mounts[0].path()).unwrap();
     let ballast = vec![0; (disk.f_bavail * disk.f_frsize) as usize - (3 << 19)];
     std::fs::write(mounts[0].path().join("ballast"), ballast).unwrap();
+    cluster.eventually("it says so before any write", SOON, |cluster| {
+        let mut alarms = cluster.status(3)?.alarms.into_iter();
+        alarms.find(|it| it.contains("is full"))
+    });
     cluster.eventually("it takes no entries", SOON, |cluster| {
         cluster.put(1, "PUT a 1").ok()?;
         let mut alarms = cluster.status(3)?.alarms.into_iter();
