@@ -177,7 +177,7 @@ settings! {
     voters: usize = "Voters", 5, "odd number", odd_between(1, 9);
     /// Once reached, leaves and automatic removals never go below so many voters.
     min_voters: usize = "MinVoters", 3, "odd number", odd_between(1, 9);
-    /// A voter that the leader has not heard for so long is replaced, if a learner is ready.
+    /// A voter that the leader has not heard for so long, or whose full disk has taken no entry, is replaced, if a learner is ready.
     dead_server_timeout: Duration = "DeadServerTimeout", 10_000 * MS, "ms", between(100 * MS, 24 * HOUR);
     /// A voter that the leader has not heard for so long is removed even without a replacement.
     remove_server_timeout: Duration = "RemoveServerTimeout", 72 * HOUR, "ms", between(SECOND, 8760 * HOUR);

@@ -368,7 +368,8 @@ fn a_node_that_is_killed_while_it_restores_begins_again() {
     cluster.says(&["snapshot", "restore", text(&file), "--data", text(&data)]);
     cluster.start_process(1, Process::Member);
     cluster.start_process(1, Process::StateMachine);
-    for (blocks, has_snapshot) in [(60, false), (4000, true), (60, true)] {
+    // Each attempt first removes the copy of the one before, so that it needs no more room.
+    for (blocks, has_snapshot) in [(60, false), (4000, true), (60, false)] {
         die_beyond(&cluster, blocks);
         let complete = |name: String| name.starts_with("snapshot-0");
         assert_eq!(names(&data.join("raft")).any(complete), has_snapshot);
