@@ -101,7 +101,7 @@ impl View<'_> {
         node.is_some_and(|it| it.full_for >= self.options.elect_timeout_max)
     }
 
-    /// Whether the node is the leader, or has answered it of late.
+    /// Whether the node is the leader, or has answered it of late and has room for its entries.
     fn hears(&self, node: NodeId) -> bool {
         node == self.leader || self.nodes.get(&node).is_some_and(|node| node.answers(self))
     }

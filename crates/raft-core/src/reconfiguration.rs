@@ -235,7 +235,8 @@ impl Raft {
         self.probe_full_voters();
     }
 
-    /// In an idle cluster a voter with a full disk lacks no entry, and seems to help. An empty entry shows whether it does.
+    /// Before a stop, the leader appends an empty entry, to see whether voters that report a full log can still store it. In an idle
+    /// cluster they lack no entry, so nothing else shows that.
     fn probe_full_voters(&mut self) {
         let (now, configuration) = (self.now, self.configuration().1);
         let may_append = self.may_reconfigure() && !self.log_full;

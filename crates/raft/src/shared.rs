@@ -619,7 +619,7 @@ impl DaemonState {
         locked(&self.alarms).contains_key(name)
     }
 
-    /// Fails if this node lacks the entry at `index`, and cannot take it now. To wait for it would only keep a client from other nodes.
+    /// Fails if this node lacks the entry at `index`, and cannot take it now. The client should ask another node, and not wait here.
     pub fn check_room_for(&self, index: Index) -> Result<(), String> {
         let is_missing = self.core.borrow().durable < index;
         if is_missing && self.has_alarm(ROOM_ALARM) {

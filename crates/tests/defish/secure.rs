@@ -79,7 +79,7 @@ fn files_stay_when_a_cluster_becomes_secure() {
     let is_written = |_: &_| (std::fs::metadata(&secured).ok()?.len() > 0).then_some(());
     files.cluster.eventually("it is written", SOON, is_written);
     files.cluster.kill_process(3, Process::StateMachine);
-    // As long as a folder has the name of its temporary file, it cannot.
+    // Keep `raft` from writing it for now: a folder takes the name of its temporary file.
     std::fs::create_dir(secured.with_extension("new")).unwrap();
     std::fs::write(&secured, "").unwrap();
     files.cluster.start_process(3, Process::StateMachine);

@@ -149,7 +149,7 @@ impl DiskSpace {
         let sentence = format!("{sentence}. Until then this node takes no entries from its leader");
         let _waiting = WaitsForRoom(shared);
         while self.admit_to_disk(bytes).is_err() {
-            // Each time, because the end of another stream's wait clears it.
+            // Raise the alarm in each round, because another stream clears it when its own wait ends.
             shared.alarm(ROOM_ALARM, Some(sentence.clone()));
             tokio::time::sleep(ROOM_INTERVAL).await;
         }
