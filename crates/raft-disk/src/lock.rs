@@ -1,12 +1,13 @@
 //! One daemon for one data directory.
 
 use std::fs::{File, TryLockError};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::disk::DiskError;
-use crate::real::open_to_lock;
+use crate::real::{open_to_lock, parent_of, sync_directory};
 
 /// Name of the file.
 pub const LOCK_FILE: &str = "lock";
@@ -51,6 +52,8 @@ impl DirectoryLock {
     /// Locks a directory, which must exist, for this process: takes an exclusive lock on the file `lock` in it, and writes the id of
     /// this process into that file.
     ///
+    /// Also syncs the directory and its parent. The last holder may have died before it had synced a name, on which this process relies.
+    ///
     /// # Errors
     /// Another process holds it, or the disk refused.
     pub fn acquire(directory: &Path) -> Result<DirectoryLock, LockError> {
@@ -74,6 +77,15 @@ impl DirectoryLock {
         file.set_len(0).map_err(failure("write"))?;
         file.seek(SeekFrom::Start(0)).map_err(failure("write"))?;
         writeln!(file, "{}", std::process::id()).map_err(failure("write"))?;
+        for directory in [directory, parent_of(directory)] {
+            match sync_directory(directory) {
+                // The last holder could not sync it either: it belongs to somebody else, or to a read-only image.
+                Err(it)
+                    if [PermissionDenied, ReadOnlyFilesystem, InvalidInput]
+                        .contains(&it.kind()) => {}
+                synced => synced.map_err(DiskError::at("sync", directory))?,
+            }
+        }
         // The lock lasts as long as the file is open.
         Ok(DirectoryLock { _file: file })
     }

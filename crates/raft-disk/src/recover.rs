@@ -6,6 +6,7 @@
 
 mod survey;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -160,6 +161,12 @@ pub(crate) fn recover(
     }
     for name in names.iter().filter(|name| is_temporary_segment(name)) {
         disk.remove(name).doing("remove", disk, name)?;
+    }
+    // Nothing on the disk says whether the sync of a repair has succeeded.
+    for (segment, bytes) in &replay.repaired {
+        let file = NamedFile::open(disk, &segment_name(*segment))?;
+        write_again(&file, bytes.clone())?;
+        file.sync()?;
     }
     if let Some(current) = &mut replay.current {
         make_end_durable(disk, current, dirty_end)?;
@@ -479,6 +486,9 @@ fn replay_batch(
     // Only a batch that a repair has written over damaged bytes has `following`. It lacks any change of term or vote that those
     // bytes held, so this flag makes the replay take both from the next batch's header.
     replay.follows_repaired_batch = header.following.is_some();
+    if replay.follows_repaired_batch {
+        replay.repaired.push((segment, header.offset..header.end()));
+    }
     Ok(())
 }
 
@@ -487,7 +497,6 @@ fn replay_batch(
 /// false except in tests that switch a step off on purpose.
 fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Result<(), DiskError> {
     let (file, end) = (&last.file, last.end);
-    let chunk_length = |from: u64, to: u64| (to - from).min(READ_BYTES as u64) as usize;
     // Overwrite the torn write with zeros, so that none of its bytes is taken for a batch later.
     let zeros = vec![0; chunk_length(end, dirty_end)];
     if !test_injects_bug!(TornTailKept) {
@@ -495,21 +504,29 @@ fn make_end_durable(disk: &dyn Disk, last: &OpenSegment, dirty_end: u64) -> Resu
             file.write(offset, &zeros[..chunk_length(offset, dirty_end)])?;
         }
     }
-    // The bytes after `last.synced` may be in the page cache only. After a failed fsync the kernel may even regard them as
-    // clean, so that another fsync stores nothing. Therefore write them again (rule: failed sync).
-    let mut offset = last.synced;
-    while offset < end {
-        if test_injects_bug!(CacheBelieved) {
-            break;
-        }
-        let bytes = file.read(offset, chunk_length(offset, end))?;
-        if bytes.is_empty() {
-            return Err(file.too_short());
-        }
-        file.write(offset, &bytes)?;
-        offset += bytes.len() as u64;
+    if !test_injects_bug!(CacheBelieved) {
+        write_again(file, last.synced..end)?;
     }
     file.sync()?;
     // Sync the directory, too: the previous process may have died just after naming a segment or a snapshot.
     sync_name(disk, &file.name)
+}
+
+/// Prepares a sync of bytes that may be in the page cache only. After a failed fsync the kernel may regard them as clean, so that
+/// another fsync stores nothing (rule: failed sync).
+fn write_again(file: &NamedFile, mut left: Range<u64>) -> Result<(), DiskError> {
+    while !left.is_empty() {
+        let bytes = file.read(left.start, chunk_length(left.start, left.end))?;
+        if bytes.is_empty() {
+            return Err(file.too_short());
+        }
+        file.write(left.start, &bytes)?;
+        left.start += bytes.len() as u64;
+    }
+    Ok(())
+}
+
+/// How many of the bytes between two offsets are read or written in one call.
+fn chunk_length(from: u64, to: u64) -> usize {
+    (to - from).min(READ_BYTES as u64) as usize
 }

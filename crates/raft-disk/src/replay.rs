@@ -1,5 +1,6 @@
 //! What a log holds after its records were applied one after the other.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use raft_core::facts::Facts;
@@ -55,6 +56,8 @@ pub(crate) struct Replay {
     /// The last batch was written by a repair, in place of damaged ones. If the damaged ones changed the term or the
     /// vote, the next batch has the new values.
     pub follows_repaired_batch: bool,
+    /// All batches that a repair has written: the number of the segment, and the bytes in it.
+    pub repaired: Vec<(u64, Range<u64>)>,
     /// The segments, in order.
     pub segments: SegmentList,
     pub current: Option<OpenSegment>,

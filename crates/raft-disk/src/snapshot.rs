@@ -359,11 +359,12 @@ impl SnapshotStore {
     /// older than the newest.
     ///
     /// # Errors
-    /// The disk refused to remove one; it is still there, and is tried again the next time.
+    /// The disk refused to remove one; it is still there, and is tried again the next time. The others are removed.
     pub fn retain(&self, keep: &[Position]) -> Result<(), DiskError> {
         let shared = &self.shared;
         // This lock keeps other threads from adding or removing snapshot files meanwhile.
         let _changing = shared.changing();
+        let mut result = Ok(());
         for position in shared.superfluous(keep) {
             // `kept()` locks the in-memory lists of complete and of damaged snapshots. Take the snapshot off its list first, so
             // that no new reader opens it. Put it back if the file cannot be removed.
@@ -371,13 +372,13 @@ impl SnapshotStore {
             let listed = shared.kept().complete.remove(&key);
             let removed = remove(&*shared.disk, &snapshot_name(position));
             let mut kept = shared.kept();
-            if let Err(failure) = removed {
-                kept.complete.extend(listed.map(|info| (key, info)));
-                return Err(failure);
+            match removed {
+                Ok(()) => kept.damaged.retain(|damaged| damaged.position != position),
+                Err(_) => kept.complete.extend(listed.map(|info| (key, info))),
             }
-            kept.damaged.retain(|damaged| damaged.position != position);
+            result = result.and(removed);
         }
-        Ok(())
+        result
     }
 }
 

@@ -121,6 +121,41 @@ fn a_vote_outlives_the_repair() {
     assert_eq!(found, [entry(1, 1), entry(2, 7), entry(3, 7), entry(4, 7)]);
 }
 
+/// The repaired bytes are only in memory, and the next start reads them from there (rule: failed sync).
+#[test]
+fn a_repair_whose_sync_has_failed_is_written_again() {
+    for (entries, is_in_last_segment) in [(4, true), (1000, false)] {
+        let (disk, starts) = log_of(&[put(1, 1), put(2, 1)]);
+        let name = last_segment(&disk);
+        let (mut store, _) = open(&disk).unwrap();
+        for index in 3..=entries {
+            let sequence = index - 2;
+            store
+                .write(&[Write {
+                    sequence,
+                    ..put(index, 1)
+                }])
+                .unwrap();
+        }
+        drop(store);
+        assert_eq!(name == last_segment(&disk), is_in_last_segment);
+        disk.flip(&name, starts[1] + 30, 3);
+        let damaged_log = damaged_log(&disk);
+        disk.inject(Fault {
+            operation: Operation::Sync,
+            after: 1,
+            error: std::io::ErrorKind::TimedOut,
+            written: 0,
+        });
+        let intact = Position { index: 1, term: 1 };
+        damaged_log.mend(&disk, intact, &[entry(2, 1)]).unwrap_err();
+        disk.kill();
+        drop(open(&disk).unwrap());
+        disk.crash_losing_all_unsynced();
+        assert_eq!(open(&disk).unwrap().0.last().index, entries);
+    }
+}
+
 /// The mark behind the damage alone still knows of the vote, and is in memory when the repair begins: since its
 /// sync failed (rule: failed sync), or was never called for. The power goes behind the repair, or in the middle
 /// of it, and there is no mended batch without the vote.

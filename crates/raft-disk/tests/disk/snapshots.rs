@@ -536,6 +536,7 @@ fn only_what_is_asked_for_is_kept() {
     });
     let keep = [metas[3].position, Position { index: 1, term: 1 }];
     assert!(store.retain(&keep).is_err());
+    assert_eq!(disk.list().unwrap().len(), 3, "the others are removed");
     store.retain(&keep).unwrap();
     assert_eq!(
         disk.list().unwrap(),
