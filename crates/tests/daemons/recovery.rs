@@ -86,9 +86,8 @@ fn a_lone_survivor_begins_a_new_cluster() {
     assert!(cluster.status(1).unwrap().alarms.is_empty());
 }
 
-#[test]
-fn after_an_interrupted_recovery_nobody_is_told_to_empty_its_source() {
-    let mut cluster = Cluster::new(3);
+/// Starts three nodes, and kills two. Returns the first step of a recovery from node 1.
+fn lose_majority(cluster: &mut Cluster) -> RecoverRequest {
     cluster.start_all();
     cluster.wait_for_voters(3, SOON);
     let last = cluster.put(1, "PUT last one").unwrap().index;
@@ -96,13 +95,51 @@ fn after_an_interrupted_recovery_nobody_is_told_to_empty_its_source() {
     let status = cluster.status(1).unwrap();
     cluster.kill(2);
     cluster.kill(3);
-    let promise = RecoverRequest {
+    RecoverRequest {
         step: RecoverStep::Promise.into(),
         cluster_id: status.cluster_id,
         successor: wire::id_bytes(7),
         source: status.node.unwrap().node_id,
         ..RecoverRequest::default()
-    };
+    }
+}
+
+#[test]
+fn a_node_does_not_run_while_its_promise_may_not_be_durable() {
+    let mut cluster = Cluster::new(3);
+    let library = tests::compile_for_preload("defish/failing_sync.c", &cluster.folder());
+    let failing = cluster.folder().join("failing");
+    for (name, path) in [
+        ("LD_PRELOAD", &library),
+        ("SYNCS_FAIL_WHILE", &failing),
+        ("SYNCS_FAIL_OF", &cluster.data(1)),
+    ] {
+        cluster.set_for(1, name, path.to_str().unwrap());
+    }
+    let promise = lose_majority(&mut cluster);
+    fs::write(&failing, "").unwrap();
+    cluster.eventually("it writes its promise", SOON, |it| {
+        it.block_on(it.client(1).recover(promise.clone()))
+            .unwrap_err();
+        it.data(1).join("recovery").exists().then_some(())
+    });
+    assert!(!cluster.exited(1, Process::Raft, SOON).success());
+    cluster.start_process(1, Process::Raft);
+    assert!(!cluster.exited(1, Process::Raft, SOON).success());
+    fs::remove_file(failing).unwrap();
+    cluster.start_process(1, Process::Raft);
+    cluster.eventually("it keeps its promise", SOON, |it| {
+        it.status(1)?
+            .alarms
+            .concat()
+            .find("keep its data directory")
+    });
+}
+
+#[test]
+fn after_an_interrupted_recovery_nobody_is_told_to_empty_its_source() {
+    let mut cluster = Cluster::new(3);
+    let promise = lose_majority(&mut cluster);
     cluster.eventually("it promises", SOON, |cluster| {
         let (mut client, promise) = (cluster.client(1), promise.clone());
         cluster

@@ -1,4 +1,5 @@
-// For LD_PRELOAD: the sync of an arriving part fails, while the file that SYNCS_FAIL_WHILE names exists.
+// For LD_PRELOAD: the sync of an arriving part fails, while the file that SYNCS_FAIL_WHILE names exists. So does that of the folder
+// SYNCS_FAIL_OF, if this variable is set.
 
 #include <errno.h>
 #include <stdio.h>
@@ -11,7 +12,8 @@ int fsync(int descriptor) {
     char link[64], path[4096] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", descriptor);
     int is_part = readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/files/incoming/");
-    if (is_part && access(getenv("SYNCS_FAIL_WHILE"), F_OK) == 0) {
+    int is_named = getenv("SYNCS_FAIL_OF") && strcmp(path, getenv("SYNCS_FAIL_OF")) == 0;
+    if ((is_part || is_named) && access(getenv("SYNCS_FAIL_WHILE"), F_OK) == 0) {
         errno = EIO;
         return -1;
     }

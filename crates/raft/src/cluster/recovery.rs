@@ -498,7 +498,12 @@ async fn store(shared: &DaemonState, recovery: Option<Recovery>) -> Result<(), C
         })
     };
     let stored = wire::task::spawn_blocking(write).await;
-    stored.map_err(|_| stopping_after_step())??;
+    let stored = stored.map_err(|_| stopping_after_step())?;
+    // Memory and disk may differ now, and a repeated step would be acknowledged from memory. The next start reads the disk.
+    if let Err((ErrorKind::OutcomeUnknown, sentence)) = &stored {
+        shared.end(Ending::Failed(sentence.clone()));
+    }
+    stored?;
     show(shared, recovery.as_ref());
     *locked(&shared.others.recovery) = recovery;
     Ok(())
