@@ -581,6 +581,16 @@ machine.bind(CLUSTER, NODE)
     assert code == service.FAILED and "the disk failed" in text
 
 
+def test_what_a_failed_sync_left_is_written_again(tmp_path):
+    test_a_failed_sync_ends_the_process(tmp_path)
+    log = tmp_path / "state-machine/state.sqlite-wal"
+    before = log.read_bytes()
+    os.utime(log, (0, 0))
+    machine = OnDisk(Stored, tmp_path)
+    assert log.stat().st_mtime > 0
+    assert (log.read_bytes(), machine.cluster) == (before, CLUSTER)
+
+
 ENDLESS = """
 import sys
 sys.path.insert(0, sys.argv[1])

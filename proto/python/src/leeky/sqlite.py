@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import sqlite3
 import sys
 import tempfile
@@ -305,6 +306,7 @@ class OnDisk(Machine):
             raise SystemExit(f"leeky: {self.folder} is in use by another state machine") from None
         for left in self.folder.glob("snapshot-*"):
             left.unlink()  # by a process that was killed
+        _write_again(self.folder / "state.sqlite-wal")
         self.db = Database(str(self.folder / "state.sqlite"))
         self.db.own("PRAGMA journal_mode = WAL")
         # Commits are synced by `_sync_for_ever`, many at a time.
@@ -326,8 +328,11 @@ class OnDisk(Machine):
                 file=sys.stderr,
             )
         self._load()
+        # It stays open: a new descriptor would not report an error that a sync by SQLite has already seen.
+        self._wal = open(self.folder / "state.sqlite-wal", "rb")
         self.sync()
         _sync(self.folder)
+        _sync(self.folder.parent)
 
     def _load(self) -> None:
         place = self.db.own(f"SELECT {', '.join(_PLACE)} FROM leeky_place").fetchone()
@@ -350,7 +355,7 @@ class OnDisk(Machine):
         """Write all commits to the disk. Needs no lock."""
         applied = self.applied
         try:
-            _sync(self.folder / "state.sqlite-wal")
+            os.fsync(self._wal.fileno())
         except OSError as error:
             # After a failed sync nobody knows what is on the disk, and the next one may succeed without it.
             print(f"leeky: the disk failed, so this process ends: {error}", file=sys.stderr, flush=True)
@@ -546,6 +551,16 @@ def _retired(data: Path) -> bytes:
         return bytes.fromhex((data / "retired").read_text().strip())
     except FileNotFoundError:
         return b""
+
+
+def _write_again(path: Path) -> None:
+    """Make a file durable, if it exists. After a failed sync, the system may wrongly believe that it is on the disk."""
+    if not path.exists():
+        return
+    with open(path, "rb") as old, open(path, "r+b") as new:
+        shutil.copyfileobj(old, new)
+        new.flush()
+        os.fsync(new.fileno())
 
 
 def _sync(file_or_folder: Path) -> None:
