@@ -269,9 +269,6 @@ pub const MAX_TITLE_CHARS: usize = 200;
 
 // ---- snapshots ----
 
-/// For followers that are behind, the log may keep this many times `SnapshotBytes`.
-pub const KEPT_FOR_OTHERS: u64 = 2;
-
 /// The state machine must say within this time of which index its snapshot is.
 pub const SNAPSHOT_BEGIN_DEADLINE: Duration = Duration::from_secs(5);
 

@@ -13,10 +13,14 @@ use super::Log;
 /// The pause before the next attempt after a snapshot could not be taken.
 pub const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(30);
 
+/// For nodes that are behind, the log may keep so many times what it grows between two snapshots.
+const KEPT_FOR_OTHERS: u64 = 2;
+
 /// Whether it is time for another snapshot. One is taken at a time.
 pub struct Taking {
     /// The next snapshot is due after so many bytes of log, or so many entries.
     thresholds: (u64, u64),
+    max_log_bytes: u64,
     under_way: bool,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
@@ -28,9 +32,12 @@ impl Taking {
     /// A snapshot is due when the log has grown by `bytes`, and by at least the size of the last snapshot, so that
     /// the disk does not write more for snapshots than for entries. It is also due after `entries` entries, because a
     /// node that starts must go through all of them.
-    pub fn new(bytes: u64, entries: u64) -> Taking {
+    ///
+    /// A snapshot counts with at most a quarter of `max_log_bytes`. Otherwise the log would be full before the next one is due.
+    pub fn new(bytes: u64, entries: u64, max_log_bytes: u64) -> Taking {
         Taking {
             thresholds: (bytes, entries),
+            max_log_bytes,
             under_way: false,
             not_before: Time(0),
             requested_index: 0,
@@ -65,12 +72,24 @@ impl Taking {
         let grown_bytes = log.bytes_from(snapshot_index + 1);
         let grown_bytes = grown_bytes.saturating_sub(log.bytes_from(applied + 1));
         // The larger a snapshot is, the more the log must grow first, so that snapshots do not take most of the disk's time.
-        let (due_bytes, due_entries) = self.thresholds;
+        let (_, due_entries) = self.thresholds;
         // Many small entries are a reason, too, because a restart must replay them all. Then a quarter of the size of the
         // snapshot is enough growth.
         let has_many_entries =
             applied - snapshot_index >= due_entries && grown_bytes >= snapshot_bytes / 4;
-        grown_bytes >= due_bytes.max(snapshot_bytes) || has_many_entries
+        grown_bytes >= self.growth_until_next(snapshot_bytes) || has_many_entries
+    }
+
+    /// By how many bytes the log may grow after a snapshot of this size.
+    fn growth_until_next(&self, snapshot_bytes: u64) -> u64 {
+        let (due_bytes, _) = self.thresholds;
+        due_bytes.max(snapshot_bytes.min(self.max_log_bytes / 4))
+    }
+
+    /// How many bytes of the log may stay for other nodes after a snapshot of this size. A node that `is_fetching` an earlier snapshot
+    /// needs all entries since that one, or it would have to begin again.
+    pub fn kept_bytes(&self, snapshot_bytes: u64, is_fetching: bool) -> u64 {
+        KEPT_FOR_OTHERS * self.growth_until_next(if is_fetching { snapshot_bytes } else { 0 })
     }
 
     /// Another node waits for a snapshot that covers the committed entry `index`.

@@ -262,7 +262,7 @@ fn a_full_state_machine_is_tried_again_and_answers_meanwhile() {
 #[test]
 fn a_snapshot_is_due_by_bytes_or_entries_or_when_somebody_waits() {
     let mut here = log(1, 100);
-    let mut taking = Taking::new(5_000, 20);
+    let mut taking = Taking::new(5_000, 20, u64::MAX);
     let now = Time(0);
     assert!(!taking.begin(now, 10, &here), "too little");
     assert!(taking.begin(now, 20, &here), "enough entries");
@@ -281,6 +281,13 @@ fn a_snapshot_is_due_by_bytes_or_entries_or_when_somebody_waits() {
         taking.begin(now + SNAPSHOT_BACKOFF, 51, &damaged),
         "the newest is gone"
     );
+}
+
+#[test]
+fn the_log_keeps_more_while_a_node_fetches_a_large_snapshot() {
+    let taking = Taking::new(10, 20, 1000);
+    let kept = |is_fetching| [5, 100, 5000].map(|bytes| taking.kept_bytes(bytes, is_fetching));
+    assert_eq!((kept(false), kept(true)), ([20, 20, 20], [20, 200, 500]));
 }
 
 #[test]

@@ -32,8 +32,8 @@ use wire::task::spawn_blocking;
 
 use crate::joined;
 use crate::limits::{
-    KEPT_FOR_OTHERS, MAX_SAVES, MAX_SNAPSHOT_CHUNK_BYTES, MAX_SNAPSHOT_STREAMS,
-    SNAPSHOT_CHUNK_DEADLINE, SNAPSHOT_PARTS,
+    MAX_SAVES, MAX_SNAPSHOT_CHUNK_BYTES, MAX_SNAPSHOT_STREAMS, SNAPSHOT_CHUNK_DEADLINE,
+    SNAPSHOT_PARTS,
 };
 use crate::locked;
 use crate::net::status_line;
@@ -109,7 +109,11 @@ impl Snapshots {
         let state = Coordination {
             began: Instant::now(),
             // Decides when the next snapshot is due.
-            schedule: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
+            schedule: Mutex::new(Taking::new(
+                config.snapshot_bytes,
+                config.snapshot_entries,
+                config.max_log_bytes,
+            )),
             // Wakes the task that applies entries, which also starts snapshots.
             wake_applier: Notify::new(),
             download_permit: Arc::new(Semaphore::new(1)),
@@ -207,14 +211,18 @@ impl Snapshots {
                     snapshots.shared.alarm(TAKE_ALARM, None);
                     snapshots.shared.alarm(DAMAGE_ALARM, None);
                     // Deletes older snapshots, and lets the Raft core compact the log.
-                    snapshots.announce_to_core(info.meta).await;
+                    snapshots.announce_to_core(info.meta, bytes).await;
                     // Mark this attempt as finished before waking anybody, because a woken task may ask for another snapshot at once.
                     locked(&snapshots.state.schedule).taken();
                     // Wake the task that starts snapshots, and the clients that wait for one (`None`: no error).
                     snapshots.state.wake_applier.notify_one();
                     snapshots.state.last_attempt_error.send_replace(None);
                 }
-                Err(reason) => snapshots.note_failed_attempt(&reason),
+                Err(reason) => {
+                    // One that was kept for a peer may take the room that the next attempt needs.
+                    snapshots.remove_older().await;
+                    snapshots.note_failed_attempt(&reason);
+                }
             }
         });
     }
@@ -245,9 +253,10 @@ impl Snapshots {
     }
 
     /// Removes older snapshots, and tells the core that it may shorten the log.
-    async fn announce_to_core(&self, snapshot: Arc<SnapshotMeta>) {
+    async fn announce_to_core(&self, snapshot: Arc<SnapshotMeta>, file_bytes: u64) {
         self.remove_older().await;
-        let kept_bytes = self.shared.config.snapshot_bytes * KEPT_FOR_OTHERS;
+        let is_fetching = !locked(&self.state.recently_served).wanted().is_empty();
+        let kept_bytes = locked(&self.state.schedule).kept_bytes(file_bytes, is_fetching);
         let keep_from = self.disk.reader.index_within(kept_bytes);
         let taken = Input::SnapshotTaken {
             snapshot,

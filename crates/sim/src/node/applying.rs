@@ -75,7 +75,7 @@ impl Applying {
             due: (0, 0),
             called_at: None,
             wake_at: Time(0),
-            taking: Taking::new(entries * ENTRY_BYTES / 2, entries),
+            taking: Taking::new(entries * ENTRY_BYTES / 2, entries, u64::MAX),
             is_writing: false,
         }
     }

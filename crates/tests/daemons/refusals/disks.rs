@@ -182,6 +182,46 @@ fn is_refused(cluster: &Cluster, disk: &Mount) {
     }
 }
 
+/// An old snapshot stays if a peer is fetching it when the next one is taken.
+#[test]
+fn an_old_snapshot_gives_way_when_there_is_no_room_for_a_new_one() {
+    let Some((mounts, mut cluster)) = with_small_disks(1, &[1], "size=128m") else {
+        return;
+    };
+    let [disk] = &mounts[..] else { unreachable!() };
+    cluster.set("LEEKY_SNAPSHOT_ENTRIES", "20");
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    let mut writes = LargeWrites::default();
+    (0..100).for_each(|_| writes.put_one(&cluster, 1).unwrap());
+    let (old, bytes) = cluster.eventually("a snapshot", SOON, |_| {
+        let files = disk.path().join("raft").read_dir().unwrap();
+        let is_snapshot =
+            |it: &PathBuf| it.to_string_lossy().contains("/snapshot-0") && it.extension().is_none();
+        let path = files.map(|it| it.unwrap().path()).find(is_snapshot)?;
+        std::fs::read(&path).ok().map(|bytes| (path, bytes))
+    });
+    let write_until_it_is_removed = |cluster: &Cluster| {
+        cluster.eventually("the old snapshot is removed", SOON, |it| {
+            let _ = it.put(1, &format!("PUT again {}", value(0)));
+            (!old.exists()).then_some(())
+        });
+    };
+    write_until_it_is_removed(&cluster);
+    cluster.kill_all();
+    std::fs::write(&old, bytes).unwrap();
+    // The reserve is 8 MiB, and a snapshot has 10 MB.
+    let room = disk.path().join("room");
+    std::fs::write(&room, vec![0; 17 << 20]).unwrap();
+    disk.fill_up();
+    std::fs::remove_file(room).unwrap();
+    cluster.start_all();
+    write_until_it_is_removed(&cluster);
+    disk.make_room();
+    writes.are_all_there(&cluster, 1);
+    drop(cluster);
+}
+
 /// Bytes of a value with which a small disk fills up soon.
 const VALUE_BYTES: usize = 100_000;
 
@@ -491,6 +531,22 @@ fn a_full_follower_is_replaced_by_a_spare() {
     });
     cluster.kill(2);
     cluster.eventually("writes go on", SOON, |it| it.put(1, "PUT a 3").ok());
+}
+
+#[test]
+fn a_state_that_is_larger_than_the_limit_of_the_log_still_gets_snapshots() {
+    let mut cluster = Cluster::new(1);
+    cluster.set("LEEKY_FOUND_ALONE", "true");
+    cluster.set("LEEKY_SEGMENT_BYTES", &(1 << 20).to_string());
+    cluster.set("LEEKY_SNAPSHOT_BYTES", &(1 << 20).to_string());
+    cluster.set("LEEKY_MAX_LOG_BYTES", &(10 << 20).to_string());
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    let mut writes = LargeWrites::default();
+    for _ in 0..300 {
+        cluster.eventually("the log has room", SOON, |it| writes.put_one(it, 1).ok());
+    }
+    writes.are_all_there(&cluster, 1);
 }
 
 #[test]

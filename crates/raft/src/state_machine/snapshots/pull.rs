@@ -129,7 +129,11 @@ impl Snapshots {
         let offer = ask_for_offer(&mut client, request.clone()).await?;
         fetch.check_offer(offer.position, commit_index, self.shared.core().term)?;
         let missing_bytes = offer.file_bytes.saturating_sub(partial_bytes);
-        self.disk.space.check_disk(missing_bytes)?;
+        if let Err(no_room) = self.disk.space.check_disk(missing_bytes) {
+            // This may make room for the next attempt.
+            self.remove_older().await;
+            return Err(no_room);
+        }
 
         // Second call: download the file that was offered.
         let store = self.store.clone();
