@@ -442,7 +442,10 @@ impl Client {
             let attempt = self.attempt(address, request, deadline, addresses_left);
             let failure = match attempt.await {
                 Ok(reply) => return Some(Ok(reply)),
-                Err(failure) => failure,
+                Err(failure) => {
+                    self.retry_if_address_is_stale(address, request, failure, deadline)
+                        .await
+                }
             };
             attempts.note_failure(request, address, &failure);
             // A request that is not idempotent must not be sent again if the node may have executed it.
@@ -466,6 +469,31 @@ impl Client {
                 // Puts the leader at the end of `to_try`, if we can connect to it.
                 self.redirect(leader, deadline, &mut to_try).await;
             }
+        }
+    }
+
+    /// A node of another cluster may have taken the address of an earlier leader. Only among the endpoints is such a node the user's
+    /// mistake, and ends the request. Elsewhere its `failure` becomes one after which the other nodes are asked.
+    async fn retry_if_address_is_stale(
+        &mut self,
+        address: SocketAddr,
+        request: &Request,
+        failure: CallFailure,
+        deadline: Instant,
+    ) -> CallFailure {
+        if failure.refusal().map(|it| it.kind) != Some(ErrorKind::OtherCluster) {
+            return failure;
+        }
+        (self.leader, self.last_answered) = (None, None);
+        // These requests name their cluster, so the other one has not carried them out.
+        let is_harmless = matches!(
+            request,
+            Request::RegisterSession | Request::PutEntry { .. } | Request::Query { .. }
+        );
+        let endpoints = resolve(&self.options.endpoints, until(deadline)).await;
+        match is_harmless && !endpoints.addresses.contains(&address) {
+            true => CallFailure::of_kind(ErrorKind::NotLeader, failure.reason()),
+            false => failure,
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use wire::raft::{NodeReference, NodeStatus, StatusReply};
+use wire::raft::{ErrorKind, NodeReference, NodeStatus, StatusReply};
 
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable, until};
@@ -468,8 +468,18 @@ impl Client {
         let resolved = resolve(&self.options.endpoints, until(deadline)).await;
         let ask = |address| status_of(self.options.credentials.clone(), address, deadline);
         // `named` picks the addresses for the next round: nodes that an answer mentions, and that have not answered yet.
-        let (addresses, named) = (resolved.addresses, named_without_answer);
-        let (mut answers, unanswered) = ask_around(addresses, rounds, deadline, ask, named).await;
+        let endpoints = &resolved.addresses;
+        let named = |all: &[_]| named_without_answer(&split_off_foreign(all, endpoints).0);
+        let (all, mut unanswered) =
+            ask_around(endpoints.clone(), rounds, deadline, ask, named).await;
+        let (mut answers, foreign) = split_off_foreign(&all, endpoints);
+        for (address, _) in foreign {
+            let sentence = "a node of another cluster is at its address".to_owned();
+            unanswered.insert(
+                address,
+                CallFailure::of_kind(ErrorKind::OtherCluster, sentence),
+            );
+        }
         if answers.is_empty() {
             return Err(Round {
                 failures: Vec::from_iter(unanswered),
@@ -647,6 +657,34 @@ fn missing_voter(leader: &StatusReply, goal_index: u64, recently: Duration) -> O
         let is_heard = !it.is_unheard && Duration::from_millis(it.contact_ms_ago) < recently;
         let is_missing = !is_heard || it.match_index < goal_index;
         is_missing.then(|| format!("the voter {} is silent, or behind", display_name(node)))
+    })
+}
+
+/// The status of nodes, each with the address at which it has answered.
+type Statuses = Vec<(SocketAddr, StatusReply)>;
+
+/// Returns the answers that count, and those of nodes that have only taken the address of a member. Such a node is of no cluster of the
+/// `endpoints`, and these do not know its id. While they have no leader, a cluster that began by a recovery counts, too.
+fn split_off_foreign(
+    all: &[(SocketAddr, StatusReply)],
+    endpoints: &[SocketAddr],
+) -> (Statuses, Statuses) {
+    let is_led = all
+        .iter()
+        .any(|(address, it)| endpoints.contains(address) && it.leader.is_some());
+    let may_be_successor = |it: &StatusReply| !is_led && !it.recovered.is_empty();
+    let own = all
+        .iter()
+        .filter(|(address, it)| endpoints.contains(address) || may_be_successor(it));
+    let own = own.map(|(_, it)| it);
+    let known = BTreeSet::from_iter(nodes_in(own.clone()).map(|it| &it.node_id));
+    let clusters = BTreeSet::from_iter(own.map(|it| &it.cluster_id));
+    all.iter().cloned().partition(|(_, it)| {
+        let is_known = it.node.iter().any(|node| known.contains(&node.node_id));
+        is_known
+            || it.cluster_id.is_empty()
+            || clusters.contains(&it.cluster_id)
+            || clusters.iter().all(|id| id.is_empty())
     })
 }
 

@@ -327,6 +327,48 @@ async fn the_first_cluster_is_pinned_and_another_refused() {
 }
 
 #[tokio::test]
+async fn the_client_goes_on_if_another_cluster_has_taken_the_address_of_its_leader() {
+    let (endpoint, leader) = (Fake::start().await, Fake::start().await);
+    endpoint.will(Step::Refuse(not_leader(leader.reference("leader"))));
+    let mut client = client(&[&endpoint], 5000);
+    client.put_entry(ENTRY).await.unwrap();
+    leader.will_keep_refusing(ErrorKind::OtherCluster, "not ours");
+    client.put_entry(ENTRY).await.unwrap();
+    client.put_entry(ENTRY).await.unwrap();
+    assert_eq!((endpoint.entries().len(), leader.entries().len()), (3, 2));
+}
+
+#[tokio::test]
+async fn status_does_not_describe_the_cluster_that_has_taken_the_address_of_a_dead_node() {
+    let (ours, other) = (Fake::start().await, Fake::start().await);
+    for (fake, name, cluster, term, member) in [
+        (&ours, "ours", fake::CLUSTER, 1, other.reference("dead")),
+        (
+            &other,
+            "foreign",
+            OTHER_CLUSTER,
+            9,
+            reference("second-foreign", nobody()),
+        ),
+    ] {
+        let mut status = fake.node.status.lock().unwrap();
+        (status.cluster_id, status.term) = (cluster.to_vec().into(), term);
+        status.node = Some(fake.reference(name));
+        status.leader = status.node.clone();
+        status.recovered = "long ago".to_owned();
+        status.nodes = vec![NodeStatus {
+            node: Some(member),
+            ..Default::default()
+        }];
+    }
+    let survey = client(&[&ours], 5000).status().await.unwrap();
+    assert_eq!(survey.leader, "ours");
+    assert_eq!(survey.nodes.len(), 2, "{survey:?}");
+    let dead = survey.nodes.iter().find(|it| it.node == "dead").unwrap();
+    assert!(dead.health.contains("another cluster"), "{dead:?}");
+}
+
+#[tokio::test]
 async fn an_error_of_another_cluster_is_refused_too() {
     let (ours, other) = (Fake::start().await, Fake::start().await);
     ours.will(Step::Say(ResultKind::Ok, b"v"))

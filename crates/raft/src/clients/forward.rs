@@ -208,7 +208,7 @@ impl Forwarder {
     /// A call that was forwarded to `leader` has failed with `status`. Decides whether to retry: `Untouched` means that the leader did
     /// nothing, `MaybeSent` that it may have executed the call.
     ///
-    /// A status with an [`ErrorKind`] is the leader's own answer. A status without one means that the `connection` broke.
+    /// A status with an [`ErrorKind`] is an answer from the leader's address. One without one means that the `connection` broke.
     ///
     /// # Errors
     ///
@@ -221,7 +221,22 @@ impl Forwarder {
         if_broken: IfBroken,
         status: Status,
     ) -> Result<Retry, Status> {
-        match detail_of(&status).map(|detail| detail.kind()) {
+        let ours = self.shared.cluster_id().map(|it| wire::id_bytes(it.0));
+        let kind = detail_of(&status).map(|detail| match detail.kind() {
+            ErrorKind::NoCluster => ErrorKind::NotLeader,
+            ErrorKind::OtherCluster if ours.as_ref() != Some(&detail.cluster_id) => {
+                ErrorKind::NotLeader
+            }
+            kind => kind,
+        });
+        // The connection is broken, or may lead to another node that has taken the leader's address. Remove it from the cache, unless
+        // another task has already replaced it with a new one.
+        if matches!(kind, None | Some(ErrorKind::NotLeader)) {
+            self.forget(leader, |open| {
+                open.as_ref().is_ok_and(|open| open.is(connection))
+            });
+        }
+        match kind {
             // The leader also refuses a node that has not stored the latest revocation. This one cannot store it, so let the client move on.
             Some(ErrorKind::NotLeader) if self.shared.has_alarm(ROOM_ALARM) => {
                 let sentence = "the disk of this node is full, and the leader refuses what it forwards: ask another node";
@@ -244,10 +259,6 @@ impl Forwarder {
             }
             None => {}
         }
-        // Remove the broken connection from the cache, unless another task has already replaced it with a new one.
-        self.forget(leader, |open| {
-            open.as_ref().is_ok_and(|open| open.is(connection))
-        });
         let reason = net::status_line(&status);
         let sentence = format!("the call to the leader {leader} broke: {reason}");
         say!(debug, "CONNERROR", "{sentence}");

@@ -541,6 +541,10 @@ impl ClientService {
             if let Some(client_role) = request.forwarded() {
                 *client_role = admitted.role.into();
             }
+            // A node of another cluster may have taken the leader's address.
+            if let Some(cluster_id) = request.cluster_id().filter(|it| it.is_empty()) {
+                *cluster_id = wire::id_bytes(admitted.cluster.0);
+            }
             let call = |grpc_client, left_ms| {
                 if let Some(timeout_ms) = request.timeout_ms() {
                     *timeout_ms = left_ms;
