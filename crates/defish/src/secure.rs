@@ -70,7 +70,7 @@ impl Security {
 
     /// Issues this node's TLS certificate for the S3 port, from the cluster's keys that the Raft daemon keeps in the data directory. A
     /// cluster without TLS has no such keys, and nothing is done. It is called periodically: the first certificate is installed, and a
-    /// later one replaces it only when the installed one has at most half as much lifetime left.
+    /// later one replaces it only when the installed one has at most half as much lifetime left, or lacks one of its names.
     fn load_certificate(&self, config: &Config, node: &NodeReference, ip: IpAddr) -> Result<()> {
         let Some(secrets) = Secrets::read(&config.data_dir, "")? else {
             return Ok(());
@@ -92,7 +92,10 @@ impl Security {
         };
         // Never switch to another CA: somebody may have put the keys of another cluster into the directory.
         let is_same_authority = installed.fingerprint == newer.fingerprint;
-        if is_same_authority && installed.left() <= newer.left() / 2 {
+        let has_new_name = names
+            .iter()
+            .any(|it| newer.names(it) && !installed.names(it));
+        if is_same_authority && (has_new_name || installed.left() <= newer.left() / 2) {
             installed.renew(&newer);
         }
         Ok(())

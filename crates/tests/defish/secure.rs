@@ -35,6 +35,22 @@ fn a_stranger_reaches_no_byte() {
     assert_eq!(std::fs::metadata(back).unwrap().len(), 3 << 20);
 }
 
+#[test]
+fn a_node_without_a_vote_gets_a_certificate_for_its_new_address() {
+    let mut files = Files::new(2);
+    files.cluster.set_for(1, "LEEKY_FOUND_ALONE", "true");
+    let data = files.cluster.data(1).display().to_string();
+    let said = files.cluster.says(&["secure", "init", "--data", &data]);
+    let (name, token) = said.lines().last().unwrap().split_once('=').unwrap();
+    files.cluster.set_for(2, name, token);
+    files.start();
+    assert!(!files.cluster.data(2).join(AUTHORITY_FILE).exists());
+    files.cluster.kill(2);
+    files.cluster.move_to(2, 22);
+    files.cluster.start(2);
+    files.await_stores(2, 2);
+}
+
 /// `raft` writes its first certificate, syncs it, and only then notes that plain text still counts. This test writes both in its place.
 #[test]
 fn a_first_certificate_alone_does_not_end_plain_text() {

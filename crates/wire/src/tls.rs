@@ -809,6 +809,18 @@ impl Identity {
             .map_or(Duration::ZERO, left)
     }
 
+    /// Whether clients that call this host name or IP address accept the certificate for it.
+    pub fn names(&self, host: &str) -> bool {
+        let own_certificate = self.own_certificate.present();
+        let certificate = own_certificate
+            .end_entity_cert()
+            .map(webpki::EndEntityCert::try_from);
+        match (certificate, ServerName::try_from(host)) {
+            (Ok(Ok(it)), Ok(name)) => it.verify_is_valid_for_subject_name(&name).is_ok(),
+            _ => false,
+        }
+    }
+
     /// Does the server's side of a TLS handshake on `io`, and finds out from the caller's certificate who it is. The `first` byte of the
     /// handshake was read from `io` already, to see that this is TLS.
     ///

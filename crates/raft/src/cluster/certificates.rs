@@ -32,6 +32,9 @@ use crate::shared::DaemonState;
 /// Name of the alarm while this node gets no new certificate, or no keys.
 const ALARM: &str = "no new certificate";
 
+/// The longest time between two checks of the certificate. The address may change, and timers stand still while a machine is suspended.
+const CHECK_PAUSE: Duration = Duration::from_secs(5);
+
 /// An error names the failures of so many nodes.
 const FAILURES_SHOWN: usize = 3;
 
@@ -146,9 +149,9 @@ pub async fn write(data: &Path, name: &'static str, text: String) -> anyhow::Res
 }
 
 /// Background task of a node with a TLS certificate (`identity`; `left()` is its remaining lifetime). Renews the certificate when half
-/// of that time has passed. Also fetches the key of the certificate authority once the node is a voter, and newer keys for encrypting
-/// gossip. Checks again whenever the Raft state (`core`) or the cluster-wide settings (`agreement`) change. Raises an alarm after many
-/// failures in a row.
+/// of that time has passed, or when the node has a new address. Also fetches the key of the certificate authority once the node is a
+/// voter, and newer keys for encrypting gossip. Checks again whenever the Raft state (`core`) or the cluster-wide settings (`agreement`)
+/// change. Raises an alarm after many failures in a row.
 pub async fn keep(shared: Arc<DaemonState>) {
     let Some(identity) = shared.identity().cloned() else {
         return;
@@ -157,6 +160,8 @@ pub async fn keep(shared: Arc<DaemonState>) {
     let mut leaderless_since = Instant::now();
     let mut failures = 0;
     let mut renew_when_left = identity.left() / 2;
+    // The signer names the address that it sees. Behind NAT that is never the node's own, so the pause between such attempts doubles.
+    let (mut asked_for_address, mut address_pause) = (Instant::now(), Duration::ZERO);
     loop {
         agreement.mark_unchanged();
         let (is_voter, has_leader) = {
@@ -165,7 +170,13 @@ pub async fn keep(shared: Arc<DaemonState>) {
         };
         // A node without a leader for this long may have missed a new gossip key, so it asks the other nodes for one.
         let is_cut_off = !has_leader && leaderless_since.elapsed() >= LEADERLESS_PATIENCE;
-        let is_due = identity.left() <= renew_when_left;
+        let mut is_due = identity.left() <= renew_when_left;
+        if !lacks_own_address(&shared, &identity) {
+            address_pause = Duration::ZERO;
+        } else if has_leader && asked_for_address.elapsed() >= address_pause {
+            (asked_for_address, address_pause) = (Instant::now(), CHECK_PAUSE + address_pause * 2);
+            is_due = true;
+        }
         // `Ok(true)`: there is a new certificate. `Ok(false)`: none was needed.
         let mut renewed = renew(&shared, &identity, is_voter, is_due).await;
         if !matches!(renewed, Ok(true)) {
@@ -187,10 +198,9 @@ pub async fn keep(shared: Arc<DaemonState>) {
             renew_when_left = identity.left() / 2;
             continue; // Perhaps it still lacks the key of the authority.
         }
-        // Check again soon without a leader, or while the settings are not committed. Otherwise after an hour at the latest: timers
-        // stand still while a machine is suspended, but the certificate still ages.
+        // Check again soon without a leader, or while the settings are not committed.
         let max_sleep = match has_leader && shared.settled_agreement().is_some() {
-            true => Duration::from_secs(3600),
+            true => CHECK_PAUSE,
             false => CERTIFY_PAUSE,
         };
         tokio::select! {
@@ -204,6 +214,13 @@ pub async fn keep(shared: Arc<DaemonState>) {
             leaderless_since = Instant::now();
         }
     }
+}
+
+/// Whether other nodes sign the certificate of this one, and it does not name the address at which clients call this node now.
+fn lacks_own_address(shared: &DaemonState, identity: &Identity) -> bool {
+    let ip = shared.addresses.own_ip();
+    matches!(shared.secrets().as_deref(), Some(Secrets::Node(_)))
+        && ip.is_some_and(|it| !identity.names(&it.to_string()))
 }
 
 /// The alarm of a node that gets no new certificate, or no keys.
