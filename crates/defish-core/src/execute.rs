@@ -8,9 +8,13 @@ use bytes::Bytes;
 use prost::Message;
 use state_machine_sdk::StorageError;
 
-use crate::limits::{KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most};
+use crate::limits::{DIGEST_BYTES, KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most};
 use crate::model::{Answer, DONE, Holder, Ids, IndexResult, NotDone, Order, Reply};
 use crate::records::{self, Transaction, numbered};
+
+/// From this version on, commands over [`DIGEST_BYTES`] are refused.
+const DIGESTS_LIMITED: u32 = 1005;
+const _: () = assert!(DIGESTS_LIMITED <= crate::VERSION);
 
 /// The bytes that a client gets.
 pub fn encode_answer(result: IndexResult) -> Result<Bytes, StorageError> {
@@ -73,6 +77,9 @@ impl Transaction<'_> {
     /// multipart upload or a bucket. But a file that is made of a multipart upload keeps the id of that upload. A *store* is the
     /// folder of file bytes on one node. `check_most` refuses a number above a limit.
     fn perform(&mut self, ticket: u64, order: Order) -> IndexResult {
+        if self.version >= DIGESTS_LIMITED {
+            check_digests(&order)?;
+        }
         match order {
             Order::StoreStarted(started) => self.store_started(started),
             Order::Report(report) => self.report(report),
@@ -119,6 +126,22 @@ impl Transaction<'_> {
         self.expire_in(&records::tickets(first), TICKET_TIME);
         Ok(Reply::Tickets(first))
     }
+}
+
+fn check_digests(order: &Order) -> IndexResult<()> {
+    let bytes = match order {
+        Order::StoreStarted(it) => it.cluster.len() + it.secret.len(),
+        Order::PutFile(it) => it.file.etag.len(),
+        Order::BeginUpload(it) => it.file.etag.len(),
+        Order::PutPart(it) => it.part.etag.len() + it.part.checksum.len(),
+        Order::Complete(it) => it.etag.len(),
+        _ => 0,
+    };
+    check_most(
+        "bytes of ETag, checksum or secret",
+        bytes as u64,
+        DIGEST_BYTES,
+    )
 }
 
 /// Whether an order would do harm if its entry came a second time, long after the first.

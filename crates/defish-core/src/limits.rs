@@ -71,6 +71,10 @@ pub const BUCKETS: usize = 10_000;
 /// The longest id of a client's key.
 pub const KEY_ID_BYTES: u64 = 128;
 
+/// The ETag and the checksum in one command together, and likewise the cluster's id and the secret. Gateways send far less. One report
+/// rewrites the records of many parts: if these could have any size, it would be too large for the storage of every node.
+pub const DIGEST_BYTES: u64 = 256;
+
 /// The ids leap so far ahead when the state was restored from a backup. The lost log cannot have given so many.
 pub const LEAP: u64 = 1 << 40;
 

@@ -45,7 +45,7 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
             let stores = values(records::all(keys, records::STORE)?);
             Reply::Stores(Stores { stores })
         }
-        Question::Keys(id) => Reply::Keys(public_keys(keys, &id)?),
+        Question::Keys(id) => Reply::Keys(keys_without_secrets(keys, &id)?),
         Question::Status(()) => {
             let mut index: Index = records::get(keys, records::INDEX)?.unwrap_or_default();
             // The record has the totals, and also the secret with which stores authenticate each other. A status must not show that.
@@ -57,7 +57,7 @@ pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
 
 /// What every reader of the log may know of the access keys. For an empty `id`: all keys, without their secrets. Otherwise an empty key
 /// if that one exists. It must not have the id, or a gateway of an earlier version would verify signatures with the empty secret.
-fn public_keys(state: &dyn Keys, id: &str) -> IndexResult<model::Keys> {
+fn keys_without_secrets(state: &dyn Keys, id: &str) -> IndexResult<model::Keys> {
     let mut keys: Vec<Key> = Vec::new();
     if id.is_empty() {
         keys = values(records::all(state, records::KEY)?);

@@ -14,7 +14,10 @@ const DAMAGE_RECORDED: u32 = 1002;
 
 /// From this version on, the index records that a store is [`Store::failing`].
 const FAILURES_RECORDED: u32 = 1004;
-const _: () = assert!(FAILURES_RECORDED <= crate::VERSION);
+
+/// From this version on, a store that leaves stays in the list when a node with another name takes its address.
+const LEAVES_KEPT: u32 = 1005;
+const _: () = assert!(LEAVES_KEPT <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -55,12 +58,16 @@ impl Transaction<'_> {
     }
 
     /// A node has one store, and so has an address. If another one starts there, the disk was emptied or replaced, and what the one
-    /// before has answered does not count. If it still exists, it starts elsewhere, and is in the list again.
+    /// before has answered does not count. If it still exists, it starts elsewhere, and is in the list again. [`LEAVES_KEPT`] names
+    /// the one exception.
     fn forget_replaced_stores(&mut self, new: &Store) -> Result<(), StorageError> {
         for (key, store) in records::all::<Store>(self.state, STORE)? {
             let is_same_node = store.node_id == new.node_id && !new.node_id.is_empty();
             let is_same_address = store.address == new.address && !new.address.is_empty();
-            if (is_same_node || is_same_address) && store.id != new.id {
+            // Containers may swap their addresses at a restart. Only this record says that the store is to take no more files.
+            let keeps_leaving =
+                store.leaving && store.node != new.node && self.version >= LEAVES_KEPT;
+            if (is_same_node || (is_same_address && !keeps_leaving)) && store.id != new.id {
                 self.state.delete(&key)?;
             }
         }

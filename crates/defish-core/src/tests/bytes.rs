@@ -11,8 +11,8 @@ use prost::Message as _;
 use state_machine_sdk::stored::{InMemory, Keys as _, Program as _};
 use state_machine_sdk::{Entry, Outcome};
 
-use crate::Defish;
 use crate::model::*;
+use crate::{Defish, records};
 
 const PINNED: &str = include_str!("bytes.txt");
 
@@ -191,6 +191,8 @@ fn history() -> Vec<String> {
     damage(&mut log);
     origins(&mut log);
     failing_repairs(&mut log);
+    taken_addresses(&mut log);
+    long_texts(&mut log);
     log.lines
 }
 
@@ -260,6 +262,37 @@ fn failing_repairs(log: &mut History) {
         log.version = Some(version);
         (report.by, report.turn, report.failing) = (holder(1), turn, true);
         log.order(0, Order::Report(report.clone()));
+    }
+}
+
+/// Another node takes the address of a store that leaves. From version 1005 on, that store still leaves when it starts again.
+fn taken_addresses(log: &mut History) {
+    log.order(0, start(4, "restored"));
+    // With the same name, it is the same machine with an emptied disk.
+    for (version, name, leaves) in [(1004, "n5", false), (1005, "n5", true), (1005, "n4", false)] {
+        log.version = Some(version);
+        let (store, going) = (4, Going::Leaves.into());
+        log.order(0, Order::StoreGoes(StoreGoes { store, going }));
+        let mut other = start(5, "restored");
+        if let Order::StoreStarted(StoreStarted { store, .. }) = &mut other {
+            (store.node, store.address) = (name.into(), "host4:6006".into());
+        }
+        log.order(0, other);
+        log.order(0, start(4, "restored"));
+        let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, 4));
+        assert_eq!(record.unwrap().unwrap().leaving, leaves, "{version} {name}");
+    }
+}
+
+/// From version 1005 on, a checksum that no gateway would send is refused for its length.
+fn long_texts(log: &mut History) {
+    let tickets = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    let mut put = PutPart::default();
+    put.part.checksum = "c".repeat(257);
+    for (ticket, version) in (tickets..).zip([1004, 1005]) {
+        log.version = Some(version);
+        log.order(ticket, Order::PutPart(put.clone()));
     }
 }
 

@@ -358,6 +358,32 @@ fn an_address_has_one_store() {
 }
 
 #[test]
+fn etags_checksums_and_secrets_have_a_limit() {
+    let mut world = World::new(2, 1);
+    for (length, is_refused) in [(256, false), (257, true)] {
+        let mut orders: (PutFile, BeginUpload, PutPart, Complete, StoreStarted) =
+            Default::default();
+        orders.0.file.etag = "e".repeat(length);
+        orders.1.file.etag = "e".repeat(length);
+        orders.2.part.checksum = "c".repeat(length);
+        orders.3.etag = "e".repeat(length);
+        orders.4.secret = vec![7; length].into();
+        for order in [
+            Order::PutFile(orders.0),
+            Order::BeginUpload(orders.1),
+            Order::PutPart(orders.2),
+            Order::Complete(orders.3),
+            Order::StoreStarted(orders.4),
+        ] {
+            let ticket = world.ticket();
+            let reply = world.order(ticket, order.clone());
+            let is_too_large = matches!(reply, Reply::Refused(it) if it.why() == Why::TooLarge);
+            assert_eq!(is_too_large, is_refused, "{order:?}");
+        }
+    }
+}
+
+#[test]
 fn conditions_are_heeded() {
     let mut world = with_names(&["cat"]);
     let mut why = |name: &str, is: &str| match put(&mut world, name, is, File::default()) {
