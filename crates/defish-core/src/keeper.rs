@@ -243,6 +243,9 @@ pub struct Keeper {
     page_from: Option<u64>,
     /// The last id of that page.
     page_to: u64,
+    /// The first id that was free when this walk began. Newer parts are copied by the next walk: clients may write faster than this store
+    /// copies, and then this walk would never end.
+    first_new_id: u64,
     walk_ended: Duration,
     /// The bytes of old copies that this walk has checked. Failed checks do not count, or they could keep the later ones waiting for ever.
     checked_bytes: u64,
@@ -478,6 +481,7 @@ impl Keeper {
 
     fn begin_walk(&mut self, max_reachable_holders: usize) {
         self.failed.clear();
+        self.first_new_id = self.around.index.next;
         (self.checked_bytes, self.are_checks_left, self.has_damage) = (0, false, false);
         (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
@@ -558,6 +562,7 @@ impl Keeper {
                     self.report.lacks.push(id);
                     self.has_failed = true;
                 }
+                None if id >= self.first_new_id => {}
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
                 // A person may have put a good copy back, or the disk may work again.
@@ -691,9 +696,14 @@ impl Keeper {
             true => Some(request_to_hold(id, &part, self.lost_holder(&part))),
             false => self.request_if_placed_here(id, &part, 0),
         };
+        // A store that comes back may have terabytes of copies that were replaced. An urgent walk has no time to verify them.
+        let can_wait = self.max_reachable_holders < COPIES
+            && !self.needs_holder(&part)
+            && part.holders.iter().all(|it| self.can_reach(*it));
         match offer {
             // Verify the copy before it is offered.
             Some(_) if has_just_arrived => Some((Job::CheckArrived(id, part), offer)),
+            Some(_) if can_wait => None,
             Some(_) => Some((Job::Check(id, part), offer)),
             // A spare copy. Delete it only if all holders are reachable, and have compared their disks with the index.
             None => self.are_reliable(&part.holders).then_some(delete),
@@ -810,7 +820,9 @@ impl Keeper {
             return Task::LookAround;
         }
         // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
-        self.report.compared = true;
+        if !self.report.compared {
+            (self.report.compared, self.next_report) = (true, now);
+        }
         if self.max_reachable_holders >= COPIES {
             (self.page_from, self.walk_ended) = (None, now);
             let has_failed = mem::take(&mut self.has_failed);
@@ -1173,7 +1185,7 @@ mod tests {
     #[test]
     fn the_log_hears_at_once_when_repairs_keep_failing_and_when_that_ends() {
         let mut keeper = keeper_that_has_missed_a_part();
-        keeper.next_report = Duration::MAX;
+        (keeper.next_report, keeper.report.compared) = (Duration::MAX, true);
         let reported = |has_succeeded| {
             (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
             keeper.jobs = vec![(Job::Copy(7, Part::default(), vec![1]), None)];
@@ -1313,5 +1325,50 @@ mod tests {
             let walk = Pace::replacing_after(gone).walk;
             assert!(!walk.is_zero() && walk <= Pace::default().walk, "{walk:?}");
         }
+    }
+
+    #[test]
+    fn an_urgent_walk_checks_only_the_spare_copies_that_are_needed() {
+        // For how many ids store 3 offers its copy.
+        let offered = |limit, holders: [u64; 3], reachable: &[u64]| {
+            let mut keeper = keeper_among(3, [1000; 4]);
+            keeper.max_reachable_holders = limit;
+            keeper.around.reachable = reachable.iter().copied().collect();
+            let mut disposal = spare();
+            disposal.part.get_or_insert_default().holders = holders.into();
+            let jobs = (0..50).filter_map(|id| keeper.job_for_unrecorded(id, disposal.clone()));
+            jobs.filter(|(_, offer)| offer.is_some()).count()
+        };
+        let its_share = offered(COPIES, [1, 2, 4], &[1, 2, 4]);
+        assert!(its_share > 0);
+        assert_eq!(offered(1, [1, 2, 4], &[1, 2, 4]), 0);
+        assert_eq!(offered(1, [1, 2, 4], &[1, 2]), its_share);
+        assert_eq!(offered(1, [1, 2, 5], &[1, 2, 4]), 50);
+    }
+
+    #[test]
+    fn parts_that_are_written_during_a_walk_are_copied_in_the_next_one() {
+        let mut keeper = keeper_among(3, [1000, 1000, 1000, 0]);
+        let copied = [64, 128].map(|next_id| {
+            keeper.around.index.next = next_id;
+            keeper.begin_walk(COPIES);
+            (keeper.around.index.next, keeper.page_to) = (128, u64::MAX);
+            keeper.page = [63, 64].map(|id| (id, part_with_a_lost_copy())).into();
+            keeper.compare_with_page(Duration::ZERO, &[]);
+            Vec::from_iter(keeper.jobs.drain(..).map(|(job, _)| job.id()))
+        });
+        assert_eq!(copied, [vec![63], vec![63, 64]]);
+    }
+
+    #[test]
+    fn the_end_of_the_first_walk_is_reported_at_once() {
+        let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+        let is_reported = [(); 2].map(|()| {
+            keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
+            keeper.page_to = u64::MAX;
+            keeper.advance_walk(Duration::ZERO);
+            matches!(keeper.report_if_due(Duration::ZERO), Task::Send(it) if it.compared)
+        });
+        assert_eq!(is_reported, [true, false]);
     }
 }
