@@ -134,7 +134,7 @@ impl Disk {
         // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
         let cluster = hex_simd::decode_to_vec(cluster).ok();
         let cluster = cluster.filter(|it| !it.is_empty() || ids.is_empty());
-        let has_sync_failed = folder.join(SYNC_FAILED).exists();
+        let mut has_sync_failed = folder.join(SYNC_FAILED).exists();
         // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
         // harm, and the store still serves its parts.
         for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
@@ -142,6 +142,9 @@ impl Disk {
         }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = File::open(folder.join("parts")).with_context(name)?;
+        // This store will offer the parts that it finds. But the last process may have died before it had synced a name or a repair, and
+        // a person may have copied parts here. After a failure the store still serves: it may have the last copies.
+        has_sync_failed |= !ids.is_empty() && sync_whole_disk(&parts_folder).is_err();
         let store = folder.to_owned();
         std::thread::spawn(move || sync_parts_in_rounds(&store, &parts_folder, &arriving));
         if has_sync_failed {
@@ -930,5 +933,16 @@ mod tests {
             (disk.list(0..=9, 9).len(), disk.take_arrived()),
             (1, vec![1])
         );
+    }
+
+    #[test]
+    fn a_store_syncs_the_parts_that_it_finds_at_its_start() {
+        let folder = tempfile::tempdir().unwrap();
+        prepare(folder.path()).unwrap();
+        // This folder has names that look like ids, and refuses a sync.
+        fs::remove_dir(folder.path().join("parts")).unwrap();
+        std::os::unix::fs::symlink("/proc", folder.path().join("parts")).unwrap();
+        let disk = Disk::open(folder.path()).unwrap();
+        assert!(disk.has_failed_lately(Instant::now()));
     }
 }

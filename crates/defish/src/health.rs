@@ -36,6 +36,9 @@ const REPLACED: &str = "a disk was emptied or replaced, and its copies are not a
 const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
 
+/// The warning about a store that is not [`Store::compared`]. It may have come back with an older disk.
+const COMPARING: &str = "has started, and still looks for copies that it lacks: remove no other node until this warning ends";
+
 /// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
 const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 
@@ -138,6 +141,8 @@ impl Health {
             if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
                 let advice = "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
                 warnings.push(format!("{} {advice}", store.node));
+            } else if !row.is_away && !store.compared && row.copies > 0 {
+                warnings.push(format!("{} {COMPARING}", store.node));
             }
         }
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
@@ -392,6 +397,7 @@ mod tests {
         Store {
             id,
             heard: id,
+            compared: true,
             node: format!("n{id}"),
             bytes: 100,
             free: 50,
@@ -663,5 +669,17 @@ mod tests {
         let look = Health::at(0, &index, &stores).look;
         assert!(look[0].contains("n1 is full, or fails"), "{look:?}");
         assert!(look[1].contains("n2 is nearly full"), "{look:?}");
+    }
+
+    #[test]
+    fn a_disk_that_has_come_back_is_not_well_before_it_is_compared() {
+        let (mut index, mut stores) = five(&[]);
+        stores[0].compared = false;
+        assert_eq!(
+            Health::at(0, &index, &stores).look,
+            [format!("n1 {COMPARING}")]
+        );
+        index.held.remove(&1);
+        assert_eq!(Health::at(0, &index, &stores).look, [""; 0], "a new one");
     }
 }

@@ -481,3 +481,40 @@ fn a_file_counts_as_lost_when_all_its_holders_are_dead_and_told_to_leave() {
         assert!(ended.success());
     }
 }
+
+/// A store comes off the list if its disk is emptied, or if another node takes its address.
+#[test]
+fn a_leave_does_not_succeed_because_its_store_comes_off_the_list() {
+    let mut files = Files::started(3);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    let all = stores(&files.cluster).unwrap();
+    let store = all.iter().find(|it| it.node == "n3").unwrap().id;
+    let goes = |going: Going| {
+        let going = going.into();
+        Order::StoreGoes(StoreGoes { store, going })
+    };
+    files.cluster.kill_process(3, Process::StateMachine);
+    order(&files.cluster, 0, goes(Going::Leaves));
+    let said = files.file("said");
+    let mut leave = files.command(1, &["leave", "n3"]);
+    leave.stderr(std::fs::File::create(&said).unwrap());
+    let mut leave = Running(leave.spawn().unwrap());
+    let says = |text| std::fs::read_to_string(&said).ok()?.find(text);
+    files
+        .cluster
+        .eventually("it waits", SOON, |_| says("may wait for ever"));
+    order(&files.cluster, 0, goes(Going::Forgotten));
+    files
+        .cluster
+        .eventually("it still waits", SOON, |_| says("keep its disk"));
+    files.cluster.start_process(3, Process::StateMachine);
+    let ended = files
+        .cluster
+        .eventually("it ends", SOON, |_| leave.0.try_wait().unwrap());
+    assert!(!ended.success() && says("was undone").is_some());
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
-use defish_core::model::{Going, Order, StoreGoes};
+use defish_core::model::{Going, Index, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
 use crate::health::{DAMAGED, Health, StoreHealth, UNREADABLE};
@@ -49,19 +49,32 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         other => other.into(),
     };
     let mut told = BTreeSet::new();
+    let mut tell_once = |warning: String| {
+        if told.insert(warning.clone()) {
+            show_progress("");
+            output::complain(warning);
+        }
+    };
     let is_away = loop {
         let health = Health::query(index).await.map_err(still_leaving)?;
         match health.stores.iter().find(|it| it.store == store) {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
-                for obstacle in obstacles(&health).filter(|it| told.insert(it.clone())) {
-                    show_progress("");
-                    output::complain(obstacle);
-                }
+                obstacles(&health).for_each(&mut tell_once);
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
-            // The store has no copies left, or is no longer listed, which counts as unreachable.
-            drained => break drained.is_none_or(|it| it.is_away),
+            Some(drained) => break drained.is_away,
+            // Another store has started on its node, or at its address. That says nothing about its copies.
+            None => {
+                let counts = index.query::<Index>(Question::Status(())).await;
+                if !counts.map_err(still_leaving)?.held.contains_key(&store) {
+                    break true;
+                }
+                tell_once(format!(
+                    "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
+                ));
+                obstacles(&health).for_each(&mut tell_once);
+            }
         }
         tokio::time::sleep(PAUSE).await;
     };
