@@ -190,8 +190,12 @@ impl Node {
     /// nothing else.
     async fn label(&self, id: u64, part: &Part, allows_substitute: bool) -> Result<Bytes> {
         let (known, mut substitute) = (self.index.stores().await?, None);
-        for store in known.iter().filter(|it| part.holders.contains(&it.id)) {
-            if let Ok(label) = self.peers.label(&store.address, id).await
+        let holders = self.in_reading_order(&part.holders).into_iter();
+        for store in holders.filter_map(|id| known.iter().find(|it| it.id == id)) {
+            let begun = Instant::now();
+            let label = self.peers.label(&store.address, id).await;
+            self.note_if_slow(store.id, begun);
+            if let Ok(label) = label
                 && label.is_of(part.size, &part.checksums)
             {
                 match label.bucket == RENAMED {
@@ -206,7 +210,7 @@ impl Node {
     /// Reads a part of this store whole, and repairs what does not have the checksums of the log. Returns whether the copy is good
     /// afterwards.
     async fn check(&self, id: u64, mut part: Part, reachable: &[Store], is_slow: bool) -> bool {
-        // First the holders are asked. But the last good copy of a block may be on a store that is no holder any more.
+        // Holders come first, unless they are slow or fail. The last good copy of a block may be on a store that is no holder any more.
         let mut others = Vec::from_iter(reachable.iter().map(|store| store.id));
         others.retain(|store| *store != self.disk.id);
         others.sort_unstable_by_key(|store| !part.is_on(*store));

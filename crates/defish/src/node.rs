@@ -12,8 +12,11 @@ use wire::listen::Call;
 
 use crate::{disk::Disk, index::IndexClient, locked, peers::Peers};
 
-/// A store that has failed is asked last for so long.
+/// A store that has failed, or was slow, is asked last for so long.
 const AVOIDED: Duration = Duration::from_secs(10);
+
+/// A store is slow if it needs so long for one block.
+const SLOW_READ: Duration = Duration::from_secs(1);
 
 /// The pause before all stores are asked again whether they are there.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
@@ -43,6 +46,8 @@ pub struct Node {
 pub struct Failures {
     /// When each last failed a request.
     last: HashMap<u64, Instant>,
+    /// When each was last slow. This does not change where uploads go, or their copies would have to move later.
+    slow: HashMap<u64, Instant>,
     /// Those that have failed the last [`Node::is_there`], so that clients and the keeper need not wait for them. The value is the
     /// incarnation number (`start`) that the store had then.
     silent: HashMap<u64, u64>,
@@ -51,8 +56,25 @@ pub struct Failures {
 impl Node {
     /// Whether a store is silent or has failed lately, so that others are asked first.
     pub fn has_failed(&self, store: u64) -> bool {
-        let Failures { last, silent } = &*locked(&self.failures);
+        let Failures { last, silent, .. } = &*locked(&self.failures);
         silent.contains_key(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
+    }
+
+    /// The order in which `holders` are asked for a part: this node's own store first, then the others, then slow ones, and last those
+    /// that have failed lately.
+    pub fn in_reading_order(&self, holders: &[u64]) -> Vec<u64> {
+        let is_recent = |at: &Instant| at.elapsed() < AVOIDED;
+        let is_slow = |id: &u64| locked(&self.failures).slow.get(id).is_some_and(is_recent);
+        let mut holders = holders.to_vec();
+        holders.sort_by_cached_key(|id| (self.has_failed(*id), is_slow(id), *id != self.disk.id));
+        holders
+    }
+
+    /// Remembers it if a store was slow with a read that has begun at this time.
+    pub fn note_if_slow(&self, store: u64, begun: Instant) {
+        if begun.elapsed() >= SLOW_READ {
+            locked(&self.failures).slow.insert(store, Instant::now());
+        }
     }
 
     /// Whether a store did not answer when it was last asked whether it is there.

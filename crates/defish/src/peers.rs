@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use defish_core::limits::{BLOCK_BYTES, TRANSFERS};
+use futures_util::{TryStreamExt as _, stream};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -28,8 +29,11 @@ use crate::{disk::WRITE_DEADLINE, hex, label::Label, node::Node};
 /// How long a store may take to accept a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a store may take to answer, with a block at most, before another one is asked.
+/// How long a store may be silent, before its answer or within it. Then another one is asked.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// How long the bytes of one answer may flow. With [`TRANSFERS`] downloads on a link of 100 Mbit/s, a block needs 21 s.
+const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The kernel gives up a connection on which the other machine has taken nothing for so long: it has lost its power, its cable or its
 /// address. Otherwise an upload would wait for it as long as for a slow sync. A store that stops reading for so long is given up, too.
@@ -132,7 +136,8 @@ impl Peers {
     /// The part may have been stored all the same: its id is not used again.
     pub async fn store(&self, to: &str, id: u64, size: u64, body: Body) -> Result<u64> {
         let path = format!("{PREFIX}part/{id}/{size}/0");
-        number(&self.call(to, Method::PUT, &path, body).await?)
+        let answer = self.call(to, Method::PUT, &path, body).await?;
+        number(&read_answer(to, answer).await?)
     }
 
     /// Asks a store for bytes of a part.
@@ -169,30 +174,40 @@ impl Peers {
         let path = format!("{PREFIX}{path}");
         let answer = self.call(from, Method::GET, &path, Body::empty());
         let answer = timeout(ANSWER_DEADLINE, answer).await;
-        answer.with_context(|| format!("{from} did not answer within {ANSWER_DEADLINE:?}"))?
+        let silent = || format!("{from} did not answer within {ANSWER_DEADLINE:?}");
+        read_answer(from, answer.with_context(silent)??).await
     }
 
-    /// Sends an HTTP request to the node at the address `to`, and returns the body of the answer: at most one block of a file. The
-    /// header `PROOF` authenticates the request, by an HMAC of method and path with the cluster's shared secret. Any status but 200 is
-    /// an error, and then the body is the error message.
-    async fn call(&self, to: &str, method: Method, path: &str, body: Body) -> Result<Bytes> {
+    /// Sends an HTTP request to the node at the address `to`. The header `PROOF` authenticates the request, by an HMAC of method and
+    /// path with the cluster's shared secret.
+    async fn call(&self, to: &str, method: Method, path: &str, body: Body) -> Result<Response> {
         let request = Request::builder()
             .uri(format!("{}://{to}{path}", self.scheme))
             .header(PROOF, self.secret.proof(&method, path))
             .method(method)
             .body(body)?;
-        let address = || to.to_owned();
-        let answer = self.client.request(request).await.with_context(address)?;
-        let is_ok = answer.status() == StatusCode::OK;
-        let limit = match is_ok {
-            true => BLOCK_BYTES as usize,
-            false => ERROR_MESSAGE_BYTES_MAX,
-        };
-        let body = axum::body::to_bytes(Body::new(answer.into_body()), limit).await;
-        let body = body.with_context(address)?;
-        anyhow::ensure!(is_ok, "{to}: {}", String::from_utf8_lossy(&body));
-        Ok(body)
+        let answer = self.client.request(request).await;
+        Ok(answer.with_context(|| to.to_owned())?.map(Body::new))
     }
+}
+
+/// The body of the answer of the store at the address `from`: at most one block of a file. Any status but 200 is an error, and then the
+/// body is the error message.
+async fn read_answer(from: &str, answer: Response) -> Result<Bytes> {
+    let is_ok = answer.status() == StatusCode::OK;
+    let limit = match is_ok {
+        true => BLOCK_BYTES as usize,
+        false => ERROR_MESSAGE_BYTES_MAX,
+    };
+    let pieces = stream::try_unfold(answer.into_body().into_data_stream(), async |mut rest| {
+        let piece = timeout(ANSWER_DEADLINE, rest.try_next()).await??;
+        anyhow::Ok(piece.map(|it| (it, rest)))
+    });
+    let body = timeout(BODY_DEADLINE, to_bytes(Body::from_stream(pieces), limit)).await;
+    let address = || from.to_owned();
+    let body = body.with_context(address)?.with_context(address)?;
+    anyhow::ensure!(is_ok, "{from}: {}", String::from_utf8_lossy(&body));
+    Ok(body)
 }
 
 fn number(answer: &[u8]) -> Result<u64> {
@@ -343,7 +358,7 @@ mod tests {
             let listener = TcpListener::bind((here, 0)).await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let (vanished, awaited) = tokio::sync::oneshot::channel();
-            let body = Body::from_stream(futures_util::stream::once(async move {
+            let body = Body::from_stream(stream::once(async move {
                 if !has_the_bytes {
                     awaited.await?;
                 }
@@ -368,5 +383,33 @@ mod tests {
         };
         let both = async { tokio::join!(fails(false), fails(true)) };
         timeout(MACHINE_SILENCE * 5, both).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_block_is_given_up_when_its_bytes_stop_and_not_while_they_flow() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let read = async |sent_bytes| {
+            let here = Ipv4Addr::LOCALHOST.into();
+            let peers =
+                Peers::new(Secret::new(b""), here, "http", believing(b"").unwrap()).unwrap();
+            let listener = TcpListener::bind((here, 0)).await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let store = async {
+                let (mut connection, _) = listener.accept().await.unwrap();
+                connection.read_u8().await.unwrap();
+                let head = b"HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n";
+                connection.write_all(head).await.unwrap();
+                for _ in 0..sent_bytes {
+                    tokio::time::sleep(ANSWER_DEADLINE / 10).await;
+                    connection.write_all(b"x").await.unwrap();
+                }
+                connection
+            };
+            let (read, _connection) = tokio::join!(peers.read(&address, 1, 0, 12), store);
+            read.is_ok()
+        };
+        let both = async { tokio::join!(read(12), read(1)) };
+        assert_eq!(timeout(BODY_DEADLINE / 2, both).await, Ok((true, false)));
     }
 }

@@ -119,7 +119,6 @@ pub fn block_at(part: &Part, number: u64) -> (u64, usize) {
 impl Node {
     /// Reads the block `number` of the *part* (piece of a file) `id`. `part` is its record in the index: the checksum of each block,
     /// and the *holders*, the stores (one on each node) that have a copy. Tries one holder after another, until the checksum is right.
-    /// This node's own store comes first, and stores that have failed lately come last.
     ///
     /// # Errors
     /// No holder gives a good copy. The message lists the failure of each.
@@ -128,10 +127,10 @@ impl Node {
         let checksum = part.checksums.get(number as usize).copied();
         let is_good =
             |block: &Bytes| block.len() == length && checksum == Some(crc32c::crc32c(block));
-        let (disk, mut holders, mut failures) = (&self.disk, part.holders.clone(), Vec::new());
-        holders.sort_by_key(|holder| (self.has_failed(*holder), *holder != disk.id));
+        let (disk, mut failures) = (&self.disk, Vec::new());
         let stores = self.index.stores().await?;
-        for holder in holders {
+        for holder in self.in_reading_order(&part.holders) {
+            let begun = std::time::Instant::now();
             let store = stores.iter().find(|it| it.id == holder);
             let read = if holder == disk.id {
                 let read = disk.read_soon(id, begin, length).await;
@@ -141,6 +140,7 @@ impl Node {
             } else {
                 Err(anyhow!("store {holder:x} is not in the list of stores"))
             };
+            self.note_if_slow(holder, begun);
             match read {
                 Ok(block) if is_good(&block) => return Ok(block),
                 Ok(_) => {

@@ -92,6 +92,25 @@ fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
 }
 
 #[test]
+fn a_download_leaves_a_slow_disk_for_another_holder() {
+    const BLOCKS: usize = 16;
+    let mut files = Files::new(3);
+    let [here, slow_reads] = ["here", "slow-reads"].map(|it| files.file(it));
+    preload(&mut files, 3, "slow_reads");
+    files.cluster.set_for(3, "SLOW_READS", &slow_reads);
+    files.start();
+    std::fs::write(&here, vec![7; BLOCKS << 20]).unwrap();
+    files.says(1, &["put", &here, "photos/film"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    std::fs::write(&slow_reads, "").unwrap();
+    files.says(3, &["get", "photos/film", &here]);
+    let count = std::fs::read(slow_reads).unwrap().len();
+    assert!((1..BLOCKS).contains(&count), "{count}");
+}
+
+#[test]
 fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
     let mut files = Files::new(3);
     let [here, failing] = ["here", "failing"].map(|it| files.file(it));

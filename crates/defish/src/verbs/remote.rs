@@ -29,6 +29,9 @@ const XML_BYTES_MAX: usize = 16 << 10;
 /// How long a node may neither take nor give a byte. It may need a minute for its disks, and half a minute for the log.
 pub const SILENCE: Duration = Duration::from_secs(120);
 
+/// How long it may take to connect. If the name has several addresses, they share this time.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+
 /// What it means that no connection was made, or that TLS has failed at its beginning.
 const NOT_CONNECTED: &str = ", and the request was not sent. AWS_ENDPOINT_URL must name a node that runs. Write https:// only for a \
     secure cluster, and then let AWS_CA_BUNDLE name its authority.crt. The cause";
@@ -79,12 +82,15 @@ impl Options {
             !self.key.is_empty() && !self.secret.is_empty(),
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: defish keys create me --role admin prints both"
         );
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_connect_timeout(Some(CONNECT_DEADLINE));
         let connector = HttpsConnectorBuilder::new()
             // `believing` makes a TLS configuration that trusts this CA.
             .with_tls_config(believing(&authority)?)
             .https_or_http()
             .enable_http1()
-            .build();
+            .wrap_connector(tcp);
         let client = Client::builder(TokioExecutor::new()).build(connector);
         let options = self;
         Ok(Remote { options, client })
@@ -297,16 +303,35 @@ mod tests {
         assert_eq!(date(at), "20130524T010203Z");
     }
 
-    #[tokio::test]
-    async fn nobody_waits_for_ever_for_a_node_that_hangs() {
-        let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    fn client_of(node: &std::net::TcpListener) -> Remote {
         let options = Options {
-            endpoint: format!("http://{}", hanging.local_addr().unwrap()),
+            endpoint: format!("http://{}", node.local_addr().unwrap()),
             key: "id".into(),
             secret: "secret".into(),
             authority: String::new(),
         };
-        let s3 = options.open().unwrap();
+        options.open().unwrap()
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_machine_that_is_switched_off_leaves_no_doubt() {
+        let vanished = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        // A filter of one instruction, "return 0": the kernel drops all packets for this port.
+        let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+        socket2::SockRef::from(&vanished)
+            .attach_filter(&drop_all)
+            .unwrap();
+        let s3 = client_of(&vanished);
+        let sent = s3.send(s3.request(Method::PUT, "photos/cat", ""), 0, Body::empty());
+        let error = sent.await.unwrap_err();
+        assert!(error.to_string().contains("was not sent"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn nobody_waits_for_ever_for_a_node_that_hangs() {
+        let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let s3 = client_of(&hanging);
         let request = s3.request(Method::GET, "photos/cat", "");
         let sent = s3.send_within(SILENCE / 1000, request.body(Body::empty()).unwrap());
         let error = timeout(SILENCE / 4, sent).await.unwrap().unwrap_err();
