@@ -30,6 +30,7 @@ of that directory is started.
 
 Every node that can be reached takes part in nothing but this one recovery from then on. Until the new
 cluster begins, --withdraw takes that back; with --yes also if the node that was to begin it is not seen.
+It reaches only the nodes that run. A recovery with --data cannot be withdrawn from that directory.
 
 Examples:
   raft-client recover

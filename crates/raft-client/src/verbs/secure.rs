@@ -88,6 +88,7 @@ struct Init {
 #[command(after_help = "\
 This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no
 certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine.
+A node knows only the calls since its start and since `secure init`: so first let all nodes run for an hour.
 When plain text ends, the file store (defish) restarts on all nodes, and does not answer for a few seconds.
 
 Example:
