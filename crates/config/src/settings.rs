@@ -206,7 +206,7 @@ settings! {
     log_cache_bytes: usize = "LogCacheBytes", 64 * MIB, "bytes", between(KIB, 65_536 * MIB);
     /// The size of one file of the log.
     segment_bytes: u64 = "SegmentBytes", 16 * MIB as u64, "bytes", between(64 * KIB as u64, 4 * GIB);
-    /// A snapshot is taken when the log has grown by this, and by as much as the last snapshot took, or a quarter of MaxLogBytes if that is less. Twice as much may be kept for nodes that are behind.
+    /// A snapshot is taken when the log has grown by this, and by the size of the last snapshot, which counts with at most a quarter of MaxLogBytes. Keep this below that quarter, too: twice as much may be kept for nodes that are behind.
     snapshot_bytes: u64 = "SnapshotBytes", 64 * MIB as u64, "bytes", between(64 * KIB as u64, 1024 * GIB);
     /// Or when so many entries were applied: a node that starts walks through those behind its snapshot.
     snapshot_entries: u64 = "SnapshotEntries", 100_000, "count", between(10, 1_000_000_000);

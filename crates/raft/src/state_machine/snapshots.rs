@@ -112,7 +112,10 @@ impl Snapshots {
             schedule: Mutex::new(Taking::new(
                 config.snapshot_bytes,
                 config.snapshot_entries,
-                config.max_log_bytes,
+                // The first and the last segment are only partly used.
+                config
+                    .max_log_bytes
+                    .saturating_sub(2 * config.segment_bytes),
             )),
             // Wakes the task that applies entries, which also starts snapshots.
             wake_applier: Notify::new(),
@@ -256,7 +259,10 @@ impl Snapshots {
     async fn announce_to_core(&self, snapshot: Arc<SnapshotMeta>, file_bytes: u64) {
         self.remove_older().await;
         let is_fetching = !locked(&self.state.recently_served).wanted().is_empty();
-        let kept_bytes = locked(&self.state.schedule).kept_bytes(file_bytes, is_fetching);
+        // What the log keeps now stays until the next snapshot. The log, the state and that snapshot each need about this size till then.
+        let has_room = self.disk.space.check_disk(3 * file_bytes).is_ok();
+        let kept_bytes =
+            locked(&self.state.schedule).kept_bytes(file_bytes, is_fetching && has_room);
         let keep_from = self.disk.reader.index_within(kept_bytes);
         let taken = Input::SnapshotTaken {
             snapshot,
