@@ -66,6 +66,15 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Some(drained) => break drained.is_away,
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
+                if health
+                    .stores
+                    .iter()
+                    .any(|it| it.node == node && !it.is_leaving)
+                {
+                    tell_once(format!(
+                        "{node} has a new store, which takes files. If that is to leave, too, run this command again"
+                    ));
+                }
                 let counts = index.query::<Index>(Question::Status(())).await;
                 if !counts.map_err(still_leaving)?.held.contains_key(&store) {
                     break true;
