@@ -117,7 +117,7 @@ groups:
         for: 4m
         labels: {severity: warning}
         annotations:
-          summary: The file store {{ $labels.cluster }} misses a node, has damaged files, or has a disk that fails or is nearly full.
+          summary: The file store {{ $labels.cluster }} misses a node, has damaged files, or has a disk that fails, is nearly full, or is still being checked.
           description: Run `defish status`, which says what to do.
 
       - alert: LeekyFileStoreOverloaded
