@@ -66,11 +66,8 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Some(drained) => break drained.is_away,
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
-                if health
-                    .stores
-                    .iter()
-                    .any(|it| it.node == node && !it.is_leaving)
-                {
+                let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
+                if health.stores.iter().any(is_its_new_store) {
                     tell_once(format!(
                         "{node} has a new store, which takes files. If that is to leave, too, run this command again"
                     ));
