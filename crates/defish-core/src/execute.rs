@@ -12,7 +12,7 @@ use crate::limits::{DIGEST_BYTES, KEY_ID_BYTES, RECORDS, TICKET_TIME, check_most
 use crate::model::{Answer, DONE, Holder, Ids, IndexResult, NotDone, Order, Reply};
 use crate::records::{self, Transaction, numbered};
 
-/// From this version on, commands over [`DIGEST_BYTES`] are refused.
+/// From this version on, a command is refused if its ETag, checksum or secret is over [`DIGEST_BYTES`].
 const DIGESTS_LIMITED: u32 = 1005;
 const _: () = assert!(DIGESTS_LIMITED <= crate::VERSION);
 

@@ -821,6 +821,7 @@ impl Keeper {
         }
         // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
         if !self.report.compared {
+            // Report it at once: `defish status` warns until then.
             (self.report.compared, self.next_report) = (true, now);
         }
         if self.max_reachable_holders >= COPIES {

@@ -46,7 +46,7 @@ pub struct Node {
 pub struct Failures {
     /// When each last failed a request.
     last: HashMap<u64, Instant>,
-    /// When each was last slow. This does not change where uploads go, or their copies would have to move later.
+    /// When each was last slow. Only readers avoid slow stores: if uploads did, their copies would have to move later.
     slow: HashMap<u64, Instant>,
     /// Those that have failed the last [`Node::is_there`], so that clients and the keeper need not wait for them. The value is the
     /// incarnation number (`start`) that the store had then.

@@ -222,7 +222,7 @@ impl Snapshots {
                     snapshots.state.last_attempt_error.send_replace(None);
                 }
                 Err(reason) => {
-                    // One that was kept for a peer may take the room that the next attempt needs.
+                    // An older snapshot that was kept for a peer may take the room that the next attempt needs.
                     snapshots.remove_older().await;
                     snapshots.note_failed_attempt(&reason);
                 }
