@@ -798,9 +798,15 @@ impl Raft {
         self.disk.waiting_since = self.now;
     }
 
-    /// Gives up leadership if the disk has been busy with a write of usual size for too long (rule: sick disk).
+    /// Gives up leadership if the disk has been busy with a write of usual size for too long (rule: sick disk). A disk that
+    /// is sick already, and idle, gets a write that changes nothing, and shows whether it has recovered.
     fn check_disk(&mut self) {
-        if self.now >= self.disk_deadline() {
+        if self.now < self.disk_deadline() {
+            return;
+        }
+        if self.disk.sick {
+            self.change_hard_state(|_| {});
+        } else {
             self.disk.sick = true;
             self.event(Event::DiskHealth { sick: true });
             if !test_injects_bug!(SickLeads) {
@@ -810,13 +816,16 @@ impl Raft {
     }
 
     /// The disk counts as sick if it reports no write until then. The time begins when the disk turns to a
-    /// write of usual size.
+    /// write of usual size. For a sick disk, this is the time at which it is tried again.
     fn disk_deadline(&self) -> Time {
         let usual = self.options.max_batch_bytes;
         let mut writes = self.disk.outstanding.iter();
         match writes.find(|write| write.bytes <= usual) {
             Some(write) if !self.disk.sick => {
                 self.disk.waiting_since.max(write.since) + self.options.elect_timeout_max
+            }
+            None if self.disk.sick && self.disk.outstanding.is_empty() => {
+                self.disk.waiting_since + self.options.elect_timeout_max
             }
             _ => Time::NEVER,
         }

@@ -106,6 +106,40 @@ fn a_sick_leader_hands_over_or_steps_down() {
     assert!(!one.raft.health().disk_sick, "one quick sync heals");
 }
 
+/// Rule: sick disk. A sick leader takes no entries, so only a write of its own can show that the disk is well again.
+#[test]
+fn a_sick_disk_is_tried_again_without_clients() {
+    let mut one = One::new(1, &[1], &[1]);
+    // Lets so many seconds pass, with a sync every `sync_ms`. Returns the number of writes.
+    let run = |one: &mut One, seconds: u64, sync_ms: u64| {
+        let (mut writes, mut waited_ms) = (0, 0);
+        for _ in 0..seconds * 100 {
+            one.now = one.now + milliseconds(10);
+            if one.now >= one.raft.next_deadline() {
+                one.step(Input::Tick);
+            }
+            waited_ms += 10 * u64::from(!one.queue.is_empty());
+            if waited_ms >= sync_ms {
+                (writes, waited_ms) = (writes + 1, 0);
+                one.sync_one();
+            }
+        }
+        writes
+    };
+    run(&mut one, 5, 10);
+    one.step(put(1, "x"));
+    run(&mut one, 20, 2_000);
+    assert_eq!(one.raft.role(), RoleName::Leader);
+    // The last slow write ends.
+    one.now = one.now + SECOND;
+    one.sync();
+    assert!(one.raft.health().disk_sick);
+    let last = one.raft.last();
+    assert_eq!(run(&mut one, 60, 10), 1, "one quick write is enough");
+    assert!(!one.raft.health().disk_sick);
+    assert_eq!(one.raft.last(), last, "it is no entry");
+}
+
 /// Rule: sick disk. The sick wait four times longer, and not for ever.
 #[test]
 fn the_sick_campaign_late() {
