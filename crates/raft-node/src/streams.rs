@@ -71,6 +71,8 @@ struct Link<M, S> {
     open_since: Option<Time>,
     /// Failed attempts in a row.
     failures: u32,
+    /// The end of the pause after the last failure. Followers may not use their streams for days, and then a vote must not wait.
+    retry_at: Time,
     waiting: VecDeque<M>,
 }
 
@@ -92,6 +94,7 @@ impl<M, S> OutgoingStreams<M, S> {
     /// its streams even above the limit, because the quorum may need it (rule: asked before taken in).
     pub fn open(
         &mut self,
+        now: Time,
         (peer, kind): (NodeId, StreamKind),
         members: &Configuration,
         connect: impl FnOnce(Duration) -> S,
@@ -106,14 +109,11 @@ impl<M, S> OutgoingStreams<M, S> {
             stream: None,
             open_since: None,
             failures: 0,
+            retry_at: Time(0),
             waiting: VecDeque::new(),
         });
         if link.stream.is_none() {
-            let pause = match link.failures {
-                0 => Duration::ZERO,
-                failures => doubled(PAUSE, failures),
-            };
-            link.stream = Some(connect(pause));
+            link.stream = Some(connect(link.retry_at.since(now)));
         }
         true
     }
@@ -166,6 +166,10 @@ impl<M, S> OutgoingStreams<M, S> {
             true => 0,
             false => link.failures.saturating_add(1),
         };
+        link.retry_at = match link.failures {
+            0 => now,
+            failures => now + doubled(PAUSE, failures),
+        };
         link.stream = None;
         // Small messages that waited through a failed attempt are old. The next heartbeat or campaign opens the stream again.
         link.waiting.clear();
@@ -194,8 +198,8 @@ mod tests {
     const PEER: (NodeId, StreamKind) = (NodeId(2), StreamKind::Small);
 
     /// The pause before the attempt that is under way.
-    fn pause(streams: &mut OutgoingStreams<u8, Duration>) -> Duration {
-        assert!(streams.open(PEER, &Configuration::default(), |pause| pause));
+    fn pause(streams: &mut OutgoingStreams<u8, Duration>, now: Time) -> Duration {
+        assert!(streams.open(now, PEER, &Configuration::default(), |pause| pause));
         streams.get(PEER.0, PEER.1).copied().unwrap_or_default()
     }
 
@@ -203,14 +207,29 @@ mod tests {
     fn attempts_wait_longer_each_time_until_one_settles() {
         let (peer, kind) = PEER;
         let mut streams = OutgoingStreams::default();
-        assert_eq!(pause(&mut streams), Duration::ZERO);
+        assert_eq!(pause(&mut streams, Time(0)), Duration::ZERO);
         assert!(matches!(streams.send(peer, kind, 1), Delivery::Delayed));
         assert_eq!(streams.ended(Time(0), peer, kind), (1, false));
-        assert_eq!(pause(&mut streams), 2 * PAUSE.0);
+        assert_eq!(pause(&mut streams, Time(0)), 2 * PAUSE.0);
         assert!(matches!(streams.send(peer, kind, 2), Delivery::Delayed));
         assert_eq!(streams.opened(Time(0), peer, kind), [2], "the first is old");
         assert!(matches!(streams.send(peer, kind, 3), Delivery::Sent(_, 3)));
         streams.ended(Time(0) + SETTLED, peer, kind);
-        assert_eq!(pause(&mut streams), Duration::ZERO);
+        assert_eq!(pause(&mut streams, Time(0) + SETTLED), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_pause_begins_with_the_failure_and_not_with_the_next_message() {
+        let (peer, kind) = PEER;
+        let mut streams = OutgoingStreams::default();
+        for _ in 0..10 {
+            pause(&mut streams, Time(0));
+            streams.ended(Time(0), peer, kind);
+        }
+        assert_eq!(pause(&mut streams, Time(0) + PAUSE.1 / 2), PAUSE.1 / 2);
+        // A new certificate closes all streams.
+        streams.opened(Time(0) + PAUSE.1, peer, kind);
+        assert_eq!(streams.close().count(), 1);
+        assert_eq!(pause(&mut streams, Time(0) + PAUSE.1), Duration::ZERO);
     }
 }

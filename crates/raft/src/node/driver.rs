@@ -355,7 +355,7 @@ impl Driver {
             }
             // A stream to a peer has opened or closed.
             Ask::Link(report) => {
-                if let Some(input) = self.links.report(now, report) {
+                if let Some(input) = self.links.report(report) {
                     self.raft.step(now, input);
                 }
             }

@@ -11,6 +11,7 @@ use raft_core::{IdRefusal, Input, Message, NodeId, Time};
 use raft_node::streams::{Delivery, OutgoingStreams, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -61,6 +62,8 @@ struct Outgoing {
 pub struct Links {
     shared: Arc<DaemonState>,
     streams: OutgoingStreams<pb::PeerMessage, Outgoing>,
+    /// The [`Time`] of `streams` counts from here.
+    began: Instant,
     /// The number of attempts to open a stream.
     serial: u64,
     encoded: EncodedEntries,
@@ -73,10 +76,15 @@ impl Links {
         Links {
             shared,
             streams: OutgoingStreams::default(),
+            began: Instant::now(),
             serial: 0,
             encoded: EncodedEntries::default(),
             renewals: 0,
         }
+    }
+
+    fn now(&self) -> Time {
+        Time(0) + self.began.elapsed()
     }
 
     /// Entries that were sent to one peer are kept encoded for the others until this is called. If this node has a new
@@ -145,6 +153,7 @@ impl Links {
     /// Makes sure that the stream of this kind to `peer` is open or being opened. Returns false if there will be no stream: `peer` is
     /// this node, or there are too many peers.
     fn open(&mut self, peer: NodeId, kind: StreamKind) -> bool {
+        let now = self.now();
         // The latest configuration, which `streams` needs to apply its limit of peers.
         let members = self.shared.core.borrow().latest.clone();
         // `streams.open` calls this only if there is no stream yet. `backoff` is the delay that is due after earlier failures.
@@ -174,7 +183,10 @@ impl Links {
                 has_dropped_message: false,
             }
         };
-        peer != self.shared.id && self.streams.open((peer, kind), &members, start_connecting)
+        peer != self.shared.id
+            && self
+                .streams
+                .open(now, (peer, kind), &members, start_connecting)
     }
 
     /// Handles a report from the task of an outgoing stream: the stream has opened, or has closed. Reports of an earlier connection
@@ -183,8 +195,8 @@ impl Links {
     /// Returns an input for the Raft core, if there is one. `Connected`: the stream for entries (`Bulk`) has opened, so the core must
     /// resend what may have been lost on the previous one. `Refused`: the peer rejects this node's id, for example because the node
     /// was removed.
-    pub fn report(&mut self, now: Time, report: LinkReport) -> Option<Input> {
-        let (peer, kind) = (report.peer, report.kind);
+    pub fn report(&mut self, report: LinkReport) -> Option<Input> {
+        let (now, peer, kind) = (self.now(), report.peer, report.kind);
         let stream = self.streams.get(peer, kind);
         let stream = stream.filter(|stream| stream.serial == report.serial)?;
         match report.news {

@@ -34,7 +34,7 @@ impl Process {
         let members = self.raft.configuration().1;
         let streams = &mut self.links.streams;
         !is_gone
-            && streams.open((peer, kind), &members, |pause| {
+            && streams.open(env.now(), (peer, kind), &members, |pause| {
                 let wait = (Time(0) + pause).0;
                 env.host.after(wait, Task::Open(peer, kind));
             })
