@@ -94,7 +94,7 @@ impl Security {
         let is_same_authority = installed.fingerprint == newer.fingerprint;
         let has_new_name = names
             .iter()
-            .any(|it| newer.names(it) && !installed.names(it));
+            .any(|it| newer.is_valid_for(it) && !installed.is_valid_for(it));
         if is_same_authority && (has_new_name || installed.left() <= newer.left() / 2) {
             installed.renew(&newer);
         }

@@ -810,7 +810,7 @@ impl Identity {
     }
 
     /// Whether clients that call this host name or IP address accept the certificate for it.
-    pub fn names(&self, host: &str) -> bool {
+    pub fn is_valid_for(&self, host: &str) -> bool {
         let own_certificate = self.own_certificate.present();
         let certificate = own_certificate
             .end_entity_cert()

@@ -160,7 +160,7 @@ pub async fn keep(shared: Arc<DaemonState>) {
     let mut leaderless_since = Instant::now();
     let mut failures = 0;
     let mut renew_when_left = identity.left() / 2;
-    // The signer names the address that it sees. Behind NAT that is never the node's own, so the pause between such attempts doubles.
+    // The signer names the address that it sees. Behind NAT that is never the node's own, so the pause between such renewals doubles.
     let (mut asked_for_address, mut address_pause) = (Instant::now(), Duration::ZERO);
     loop {
         agreement.mark_unchanged();
@@ -170,13 +170,13 @@ pub async fn keep(shared: Arc<DaemonState>) {
         };
         // A node without a leader for this long may have missed a new gossip key, so it asks the other nodes for one.
         let is_cut_off = !has_leader && leaderless_since.elapsed() >= LEADERLESS_PATIENCE;
-        let mut is_due = identity.left() <= renew_when_left;
-        if !lacks_own_address(&shared, &identity) {
+        let lacks_address = lacks_own_address(&shared, &identity);
+        if !lacks_address {
             address_pause = Duration::ZERO;
-        } else if has_leader && asked_for_address.elapsed() >= address_pause {
-            (asked_for_address, address_pause) = (Instant::now(), CHECK_PAUSE + address_pause * 2);
-            is_due = true;
         }
+        let asks_for_address =
+            lacks_address && has_leader && asked_for_address.elapsed() >= address_pause;
+        let is_due = asks_for_address || identity.left() <= renew_when_left;
         // `Ok(true)`: there is a new certificate. `Ok(false)`: none was needed.
         let mut renewed = renew(&shared, &identity, is_voter, is_due).await;
         if !matches!(renewed, Ok(true)) {
@@ -195,6 +195,10 @@ pub async fn keep(shared: Arc<DaemonState>) {
         failures = 0;
         shared.alarm(ALARM, None);
         if matches!(renewed, Ok(true)) {
+            if asks_for_address {
+                (asked_for_address, address_pause) =
+                    (Instant::now(), CHECK_PAUSE + address_pause * 2);
+            }
             renew_when_left = identity.left() / 2;
             continue; // Perhaps it still lacks the key of the authority.
         }
@@ -220,7 +224,7 @@ pub async fn keep(shared: Arc<DaemonState>) {
 fn lacks_own_address(shared: &DaemonState, identity: &Identity) -> bool {
     let ip = shared.addresses.own_ip();
     matches!(shared.secrets().as_deref(), Some(Secrets::Node(_)))
-        && ip.is_some_and(|it| !identity.names(&it.to_string()))
+        && ip.is_some_and(|it| !identity.is_valid_for(&it.to_string()))
 }
 
 /// The alarm of a node that gets no new certificate, or no keys.
