@@ -35,7 +35,10 @@ pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
 /// copies (`copies_short`), and then the warnings for the operator (`look`), or OK if there are none.
 fn print_for_people(health: &Health) -> std::io::Result<()> {
     let mut out = stdout();
-    for store in &health.stores {
+    let mut stores = Vec::from_iter(&health.stores);
+    // So node-2 comes before node-10.
+    stores.sort_by_key(|it| (it.node.len(), &it.node));
+    for store in stores {
         // `is_away`: unreachable. `is_leaving`: being drained. `has_left`: drained completely.
         let state = match store.is_away {
             true if store.has_left() => ", has left: defish leave takes it off this list",
