@@ -626,15 +626,18 @@ impl Keeper {
     /// a copy is here already.
     fn request_if_placed_here(&self, id: u64, part: &Part, needed: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
-        // A preferred store may answer, and yet fail to copy. So while a repair is stuck, one store after another joins in.
-        let extra_stores = match self.needs_holder(part) {
-            true => (self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1)) as usize,
-            false => 0,
-        };
         let due = preferred_stores(id, &self.around.stores)
             .into_iter()
             .filter(|store| !self.given_up.contains(&store.id))
             .filter(|store| holds(store) || self.fits(store, part, needed));
+        // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures. And while a repair
+        // is stuck, one store after another does.
+        let is_any_failing = due.clone().take(COPIES).any(|it| it.failing && !holds(it));
+        let periods_stuck = self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1);
+        let extra_stores = match self.needs_holder(part) {
+            true => (periods_stuck as usize).max(is_any_failing.into()),
+            false => 0,
+        };
         let due: Vec<u64> = due
             .map(|store| store.id)
             .take(COPIES + extra_stores)
@@ -1371,5 +1374,32 @@ mod tests {
             matches!(keeper.report_if_due(Duration::ZERO), Task::Send(it) if it.compared)
         });
         assert_eq!(is_reported, [true, false]);
+    }
+
+    #[test]
+    fn the_next_store_helps_one_that_reports_failed_repairs() {
+        // How many of 50 parts store 4 copies. Only store 3 could take them instead.
+        let copied = |failing: u64, holders: [u64; 3]| {
+            let mut keeper = keeper_among(4, [1000; 4]);
+            keeper.around.stores[failing as usize - 1].failing = true;
+            let mut part = part_with_a_lost_copy();
+            part.holders = holders.into();
+            (0..50).for_each(|id| keeper.plan_copy(id, part.clone()));
+            keeper.jobs.len()
+        };
+        let its_share = copied(5, [1, 2, 5]);
+        assert!(its_share < 50);
+        assert_eq!(copied(3, [1, 2, 5]), 50);
+        assert_eq!(copied(1, [1, 2, 5]), its_share, "store 1 has its copies");
+        assert_eq!(copied(4, [1, 2, 5]), its_share, "it is no help");
+        assert_eq!(copied(3, [1, 2, 3]), its_share, "no copy is lost");
+    }
+
+    #[test]
+    fn the_next_store_helps_with_a_stuck_repair_of_which_nobody_reports() {
+        let mut keeper = keeper_among(4, [1000; 4]);
+        keeper.walk_ended = keeper.pace.gone;
+        (0..50).for_each(|id| keeper.plan_copy(id, part_with_a_lost_copy()));
+        assert_eq!(keeper.jobs.len(), 50);
     }
 }

@@ -826,7 +826,7 @@ fn a_repair_that_has_failed_is_soon_tried_again() {
 #[test]
 fn another_store_repairs_what_the_preferred_one_does_not() {
     let mut world = with_a_store_that_cannot_copy(6);
-    world.pass(MINUTE, 15);
+    world.pass(MINUTE, 12);
     assert!(whole_files(&world) < 20, "the preferred one comes first");
     world.pass(MINUTE, 25);
     assert_eq!((whole_files(&world), world.verdict()), (20, Ok(())));
@@ -840,7 +840,7 @@ fn a_store_can_leave_while_another_cannot_copy() {
     world.nodes[3].cannot_copy = true;
     let (store, going) = (world.nodes[0].disk.mark, Going::Leaves.into());
     world.order(0, Order::StoreGoes(StoreGoes { store, going }));
-    world.pass(MINUTE, 5);
+    world.pass(MINUTE, 2);
     let is_empty = |world: &World| world.nodes[0].disk.parts.is_empty();
     assert!(!is_empty(&world), "the preferred one comes first");
     world.pass(MINUTE, 25);
