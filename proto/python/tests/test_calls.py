@@ -117,6 +117,25 @@ def test_nodes_that_have_refused_at_once_are_asked_before_one_that_hangs():
     assert [ask.address for ask in cluster.asked[:4]] == ["n1:1", "n2:1", "n3:1", "n2:1"]
 
 
+def test_another_cluster_ends_a_call_only_at_an_endpoint():
+    redirect = refusal("NOT_LEADER", leader={"address": "old:1"})
+    cluster = Cluster(None, redirect, refusal("OTHER_CLUSTER"))
+    assert cluster.put() == b"1"
+    assert [ask.address for ask in cluster.asked[1:]] == ["n1:1", "old:1", "n2:1"]
+    with pytest.raises(NotWritten, match="OTHER_CLUSTER"):
+        Cluster(None, refusal("OTHER_CLUSTER")).put()
+
+
+def test_another_cluster_may_take_an_address_that_a_name_had():
+    class Moving(Cluster):
+        def carry_out(self, step):
+            return ["new:1"] if isinstance(step, Resolve) and self.asked else super().carry_out(step)
+
+    cluster = Moving(None, refusal("OTHER_CLUSTER"))
+    assert cluster.put() == b"1"
+    assert [ask.address for ask in cluster.asked[1:]] == ["n1:1", "new:1"]
+
+
 def test_what_is_known_when_the_time_is_up():
     cluster = Cluster(None, *[SILENT] * 99)
     with pytest.raises(OutcomeUnknown, match="connected, but no answer in time"):

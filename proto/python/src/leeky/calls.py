@@ -260,6 +260,11 @@ class Calls:
                     # A leader that is none of the endpoints may be out of our reach: the others forward to it.
                     self._leader = reply.leader.address if reply.leader.address in self._addresses else ""
                     return reply
+                if reply.kind == "OTHER_CLUSTER":
+                    # It may have taken the old address of a node. Only at an endpoint is that the user's mistake.
+                    self._addresses = (yield self._resolve(deadline)) or self._addresses
+                    if address not in self._addresses:
+                        reply = Failure(reply.reason)
                 if address in (self._leader, self._home):
                     self._leader = self._home = ""
                 if self._now() - asked_at >= seconds / 2:
