@@ -386,9 +386,23 @@ def test_a_state_in_sqlite_outlives_its_process(tmp_path):
         (tmp_path / "state-machine" / "snapshot-left").write_text("x")
         daemon.service.machine.db.close()
         daemon.service.machine._lock.close()
+    (tmp_path / "state-machine.retired-0badf00d-1").mkdir()
     (tmp_path / "retired").write_text(NODE.hex() + "\n")
     assert OnDisk(Stored, tmp_path).applied == 0
-    assert len(list(tmp_path.glob("state-machine.retired-*"))) == 1
+    (kept,) = tmp_path.glob("state-machine.retired-*")
+    assert (kept / "state.sqlite").exists()
+
+
+def test_the_log_of_sqlite_shrinks_after_a_large_restore(tmp_path):
+    old, new = Daemon(OnDisk(Stored, tmp_path / "old")), Daemon(OnDisk(Stored, tmp_path / "new"))
+    old.shake_hands()
+    new.shake_hands()
+    old.execute(b'["sql","INSERT INTO luck VALUES (zeroblob(30000000))"]')
+    restore(new, chunks_of(old))
+    assert new.execute(b'["add",1]', first=2) == [(OK, b"1")]
+    assert (tmp_path / "new/state-machine/state.sqlite-wal").stat().st_size < 20_000_000
+    old.stop()
+    new.stop()
 
 
 def test_a_schema_that_comes_too_late_is_named(tmp_path, capfd):
@@ -589,6 +603,19 @@ def test_what_a_failed_sync_left_is_written_again(tmp_path):
     machine = OnDisk(Stored, tmp_path)
     assert log.stat().st_mtime > 0
     assert (log.read_bytes(), machine.cluster) == (before, CLUSTER)
+
+
+def test_the_data_directory_need_not_be_readable(tmp_path, monkeypatch):
+    def refuse_it(path, flags, real_open=os.open):
+        if path == tmp_path:
+            raise PermissionError
+        return real_open(path, flags)
+
+    # Permissions would not stop root.
+    monkeypatch.setattr(os, "open", refuse_it)
+    machine = OnDisk(Stored, tmp_path)
+    machine.bind(CLUSTER, NODE)
+    assert machine.cluster == CLUSTER
 
 
 ENDLESS = """

@@ -24,6 +24,9 @@ from .replicated import Program, Replicated, is_trouble_of_this_node
 #: How long a commit may wait for the disk. What a crash takes back until then comes again from the log.
 SYNC_SECONDS = 2.0
 
+#: SQLite cuts its write-ahead log back to this size. A restore makes that file as large as the whole state.
+WAL_BYTES_KEPT = 16 << 20
+
 
 class ReplicatedSQLite(Replicated):
     """A program whose state is the database ``self.db``, and outlives the process.
@@ -289,10 +292,11 @@ class OnDisk(Machine):
         self.folder = data / "state-machine"
         self._open()
         if self.node and self.node == _retired(data):
-            # The node goes on under another identity, and its state begins anew.
+            # The node goes on under another identity, and its state begins anew. Only the last old state is kept.
             self.db.close()
+            for older in data.glob("state-machine.retired-*"):
+                shutil.rmtree(older, ignore_errors=True)
             self.folder.rename(f"{self.folder}.retired-{self.node.hex()[:8]}-{time.time_ns()}")
-            _sync(data)
             self._open()
         self._is_dirty = threading.Event()
         threading.Thread(target=self._sync_for_ever, daemon=True).start()
@@ -309,6 +313,7 @@ class OnDisk(Machine):
         _write_again(self.folder / "state.sqlite-wal")
         self.db = Database(str(self.folder / "state.sqlite"))
         self.db.own("PRAGMA journal_mode = WAL")
+        self.db.own(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT}")
         # Commits are synced by `_sync_for_ever`, many at a time.
         self.db.own("PRAGMA synchronous = NORMAL")
         self.program = self.type(self.db)
@@ -332,7 +337,9 @@ class OnDisk(Machine):
         self._wal = open(self.folder / "state.sqlite-wal", "rb")
         self.sync()
         _sync(self.folder)
-        _sync(self.folder.parent)
+        # The data directory may belong to another user, who does not let this one read it.
+        with suppress(PermissionError):
+            _sync(self.folder.parent)
 
     def _load(self) -> None:
         place = self.db.own(f"SELECT {', '.join(_PLACE)} FROM leeky_place").fetchone()
