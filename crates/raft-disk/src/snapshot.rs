@@ -355,6 +355,14 @@ impl SnapshotStore {
         Ok(Some((offer, bytes)))
     }
 
+    /// Removes the snapshot that was received in part, unless it ends after the entry `up_to`. Its receiver cannot be used any more.
+    ///
+    /// # Errors
+    /// The disk refused.
+    pub fn discard_begun(&self, up_to: Index) -> Result<(), DiskError> {
+        receiver::discard_partial(&self.shared, up_to)
+    }
+
     /// Removes all snapshots except the newest and those that `keep` lists, and all damaged files that are
     /// older than the newest.
     ///

@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Position, SnapshotMeta, test_injects_bug};
+use raft_core::{ClusterId, Index, Position, SnapshotMeta, test_injects_bug};
 
 use super::file::{CheckError, Checked};
 use super::format::{self, CHUNK_HEAD_BYTES, MIN_FILE_BYTES};
@@ -260,6 +260,19 @@ impl SnapshotReceiver {
         // The file is intact but the wrong one. No single byte is at fault, so the error has the offset 0.
         Err(CheckError::Flaw(0, crate::format::Flaw::Unknown(mismatch)))
     }
+}
+
+/// See [`SnapshotStore::discard_begun`](super::SnapshotStore::discard_begun).
+pub(super) fn discard_partial(shared: &SharedStore, up_to: Index) -> Result<(), DiskError> {
+    let mut receiving = shared.receiving();
+    for name in names(&*shared.disk, RECEIVING)? {
+        if offer_of(&name).is_some_and(|offer| offer.position.index <= up_to) {
+            // An open file would keep its room.
+            receiving.partial = None;
+            remove(&*shared.disk, &name)?;
+        }
+    }
+    Ok(())
 }
 
 /// Syncs the file. If that fails, the file is removed (rule: failed sync).

@@ -267,3 +267,18 @@ fn what_lies_behind_the_intact_part_is_cut_off() {
     receive(&store, offer, &bytes).unwrap();
     assert_eq!(check_newest(&store), Some(meta));
 }
+
+#[test]
+fn a_part_is_discarded_only_if_it_brings_nothing_new() {
+    let (offer, bytes) = elsewhere(&meta(7), 600);
+    let disk = SimDisk::new(1);
+    let store = snapshots(&disk);
+    let mut receiver = store.receive(offer, CLUSTER, LIMIT).unwrap();
+    receiver.append(&bytes[..100]).unwrap();
+    store.discard_begun(offer.position.index - 1).unwrap();
+    assert_eq!(store.begun().unwrap(), Some((offer, 100)));
+    store.discard_begun(offer.position.index).unwrap();
+    assert!(half_made(&disk).is_empty());
+    assert!(receiver.append(&bytes[100..]).is_err());
+    receive(&store, offer, &bytes).unwrap();
+}
