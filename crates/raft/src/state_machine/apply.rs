@@ -250,6 +250,7 @@ impl Apply {
                     position.index
                 );
                 self.commits.restored(position);
+                self.set_machine_disk_full(false);
                 // Clear the alarm "this state machine has applied an entry that the other nodes skipped": that state is replaced now.
                 self.shared.alarm(CONTRADICTION_ALARM, None);
             }
@@ -308,6 +309,10 @@ impl Apply {
             hello.version,
             connection.epoch
         );
+        // An empty state has no entry that the other nodes have skipped.
+        if applied == 0 {
+            self.shared.alarm(CONTRADICTION_ALARM, None);
+        }
         // Clear the alarm about the state machine, and tell the Raft core, unless the state machine's disk is still full.
         if !self.is_machine_disk_full {
             self.shared.alarm(ALARM, None);
