@@ -166,7 +166,7 @@ settings! {
     elect_timeout_min: Duration = "ElectTimeoutMin", 750 * MS, "ms", between(20 * MS, 600 * SECOND);
     /// The longest such time; each follower draws between the two.
     elect_timeout_max: Duration = "ElectTimeoutMax", 1500 * MS, "ms", between(30 * MS, 600 * SECOND);
-    /// How often a leader that has nothing else to say tells its followers that it leads.
+    /// How often a leader that has nothing else to say tells its followers that it leads. It must fit the election timeouts of all nodes: in a running cluster, raise those first, and lower them last.
     heartbeat_interval: Duration = "HeartbeatInterval", 375 * MS, "ms", between(5 * MS, 300 * SECOND);
     /// How long the founder waits for a sign of an existing cluster after another empty node has answered.
     discovery_window: Duration = "DiscoveryWindow", 2000 * MS, "ms", between(100 * MS, 600 * SECOND);
@@ -183,7 +183,7 @@ settings! {
     remove_server_timeout: Duration = "RemoveServerTimeout", 72 * HOUR, "ms", between(SECOND, 8760 * HOUR);
     /// A learner must have been caught up and in contact for so long before it becomes a voter.
     server_stabilization_time: Duration = "ServerStabilizationTime", 500 * MS, "ms", between(Duration::ZERO, HOUR);
-    /// So many configuration changes without a person asking are allowed in an hour.
+    /// So many configuration changes without a person asking are allowed in an hour. A node that joins is such a change: with 0, no node can join, so a new cluster cannot form.
     automatic_changes_per_hour: u32 = "AutomaticChangesPerHour", 60, "count", between(0, 100_000);
     /// On SIGTERM, leave the cluster for good; otherwise stop, and come back as the same node.
     leave_on_terminate: bool = "LeaveOnTerminate", false, "true/false", any;
@@ -192,7 +192,7 @@ settings! {
     max_entry_bytes: usize = "MaxEntryBytes", 4 * MIB, "bytes", between(1, 8 * MIB);
     /// What one AppendEntries, and one write to disk, aims at; a single larger entry still travels, alone.
     max_batch_bytes: usize = "MaxBatchBytes", MIB, "bytes", between(KIB, 8 * MIB);
-    /// At most so many entries in one AppendEntries.
+    /// At most so many entries in one AppendEntries. A node that is further behind is not ready, and does not become a voter: keep this above the number of concurrent writes.
     max_batch_entries: usize = "MaxBatchEntries", 1024, "count", between(1, 65_536);
     /// At most so many AppendEntries may be unanswered per peer.
     max_inflight_batches: usize = "MaxInflightBatches", 64, "count", between(1, 4096);
@@ -204,9 +204,9 @@ settings! {
     max_waiting_bytes: usize = "MaxWaitingBytes", 64 * MIB, "bytes", between(KIB, 4096 * MIB);
     /// How much of the log's end is kept in memory, for followers that lag a little.
     log_cache_bytes: usize = "LogCacheBytes", 64 * MIB, "bytes", between(KIB, 65_536 * MIB);
-    /// The size of one file of the log.
+    /// The size of one file of the log. Larger values than an eighth of MaxLogBytes are reduced to that.
     segment_bytes: u64 = "SegmentBytes", 16 * MIB as u64, "bytes", between(64 * KIB as u64, 4 * GIB);
-    /// A snapshot is taken when the log has grown by this, and by the size of the last snapshot, which counts with at most a quarter of MaxLogBytes. Keep this below that quarter, too: twice as much may be kept for nodes that are behind.
+    /// A snapshot is taken when the log has grown by this, and by the size of the last snapshot. It is taken earlier if MaxLogBytes or the disk leaves less than four times that room.
     snapshot_bytes: u64 = "SnapshotBytes", 64 * MIB as u64, "bytes", between(64 * KIB as u64, 1024 * GIB);
     /// Or when so many entries were applied: a node that starts walks through those behind its snapshot.
     snapshot_entries: u64 = "SnapshotEntries", 100_000, "count", between(10, 1_000_000_000);

@@ -43,7 +43,9 @@ use raft_core::sessions::{Outcome, SESSIONS_EASY};
 use raft_core::waiters::Answer;
 use raft_core::{Boot, Entry, Index, Position, Term, Time, Versions, test_injects_bug};
 
-pub use snapshots::{Fetch, SNAPSHOT_BACKOFF, Taking, apply_state_behind, check_fetched};
+pub use snapshots::{
+    FULL_LOG_PAUSE, Fetch, LogRoom, SNAPSHOT_BACKOFF, Taking, apply_state_behind, check_fetched,
+};
 
 /// Ends the advice for a state machine whose state does not fit the log. The log is intact, and may be the only one.
 pub const EMPTY_STATE: &str = "an empty state: stop the node, and move only the folder of the state machine elsewhere (usually \

@@ -60,9 +60,9 @@ pub const PROBE_DEADLINE: Duration = Duration::from_millis(30);
 /// The same in a secure cluster, where both sides first show their certificates. On a busy machine that was seen to take 40 ms.
 pub const SECURE_PROBE_DEADLINE: Duration = Duration::from_millis(100);
 
-/// An alarm that another node and this one do not accept each other ends after this time, unless it happens again. A leader
+/// Some alarms end after this time, unless the failure happens again: that of a refused connection, for example. A leader
 /// tries again every second, and so does a node without a leader. Others may never speak to that node again.
-pub const REFUSAL_SHOWN: Duration = Duration::from_secs(10);
+pub const BRIEF_ALARM: Duration = Duration::from_secs(10);
 
 // ---- the search for nodes and clusters ----
 
@@ -299,6 +299,9 @@ pub const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
 
 /// A snapshot that a peer fetches is kept for so long after the last part, so that the peer can resume.
 pub const SNAPSHOT_SERVED: Duration = Duration::from_secs(60);
+
+/// So often a node looks for files of snapshots that nobody needs any more.
+pub const SNAPSHOT_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bytes of one chunk of a state machine's snapshot.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 64 << 20;

@@ -325,6 +325,7 @@ impl Daemon {
         );
         shared.report(format!("{} has started.", shared.name_of(id)));
         let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
+        wire::task::spawn(snapshots.clone().clean_up());
         let fetcher = snapshots.clone();
         // What the driver needs besides the core.
         let parts = Parts {

@@ -39,7 +39,7 @@ use wire::tls::newcomers::Secrets;
 use wire::tls::{Identity, SECURED_FILE, Speaker, TlsError, heard_plain_text};
 
 use crate::convert;
-use crate::limits::{COMPARED_INDICES, MAX_PEERS, SECURE_DEADLINE_FACTOR};
+use crate::limits::{BRIEF_ALARM, COMPARED_INDICES, MAX_PEERS, SECURE_DEADLINE_FACTOR};
 use crate::locked;
 use crate::shared::addresses::AddressBook;
 use crate::shared::committed::Committed;
@@ -578,6 +578,11 @@ impl DaemonState {
     /// Raises the alarm of that name, or clears it (`None`). People see only the sentence.
     pub fn alarm(&self, name: impl Into<Cow<'static, str>>, sentence: Option<String>) {
         self.set_alarm(name.into(), sentence, None);
+    }
+
+    /// The same, but the alarm ends by itself after [`BRIEF_ALARM`], unless it is raised again.
+    pub fn brief_alarm(&self, name: impl Into<Cow<'static, str>>, sentence: Option<String>) {
+        self.set_alarm(name.into(), sentence, Some(Instant::now() + BRIEF_ALARM));
     }
 
     /// Raises the alarm `name` with the text `sentence`, or clears it (`None`). An alarm is a warning that operators see in `status`.

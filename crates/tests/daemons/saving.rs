@@ -413,7 +413,7 @@ fn only_who_may_found_a_cluster_begins_one_with_a_snapshot() {
 
 /// It counts, and cannot write down what.
 #[derive(Default)]
-struct Forgetful(u64);
+pub struct Forgetful(u64);
 
 impl StateMachine for Forgetful {
     fn name(&self) -> &str {

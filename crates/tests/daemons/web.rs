@@ -667,14 +667,12 @@ fn a_node_that_cannot_serve_says_so() {
     assert_eq!((id, &why["error"]), (last, &"NO_CLUSTER".into()));
 
     let mut cluster = alone();
-    cluster.set("LEEKY_SEGMENT_BYTES", &(1 << 20).to_string());
-    cluster.set("LEEKY_MAX_LOG_BYTES", &(2 << 20).to_string());
+    cluster.set("LEEKY_SEGMENT_BYTES", &(64 << 10).to_string());
+    cluster.set("LEEKY_MAX_LOG_BYTES", &(256 << 10).to_string());
     cluster.start_all();
     cluster.wait_for_voters(1, SOON);
     let mut http = Http::connect(cluster.address(1));
-    let value = "x".repeat(500_000);
-    let mut answers = (0..20).map(|key| http.put_entry(&format!("PUT {key} {value}")));
-    let full = answers.find(|answer| answer.code != 200).unwrap();
+    let full = http.put_entry(&format!("PUT a {}", "x".repeat(500_000)));
     assert_eq!(full.refusal(), refusal(507, "LOG_FULL", "no"));
 
     // Its log is missing, and it only says that.

@@ -13,15 +13,38 @@ use super::Log;
 /// The pause before the next attempt after a snapshot could not be taken.
 pub const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(30);
 
+/// A log that is still full after a snapshot waits so long for the next one. Its old files may not be deleted yet.
+pub const FULL_LOG_PAUSE: Duration = Duration::from_secs(1);
+
 /// For nodes that are behind, the log may keep so many times what it grows between two snapshots.
 const KEPT_FOR_OTHERS: u64 = 2;
 
+/// How large the log may become.
+#[derive(Clone, Copy, Debug)]
+pub struct LogRoom {
+    /// Its limit, or less if the disk is small.
+    pub bytes: u64,
+    /// It is so close to its limit that it may refuse entries of clients.
+    pub is_full: bool,
+}
+
+impl LogRoom {
+    /// The log has no limit.
+    pub const UNLIMITED: LogRoom = LogRoom {
+        bytes: u64::MAX,
+        is_full: false,
+    };
+}
+
 /// Whether it is time for another snapshot. One is taken at a time.
 pub struct Taking {
-    /// The next snapshot is due after so many bytes of log, or so many entries.
-    thresholds: (u64, u64),
-    max_log_bytes: u64,
+    /// The next snapshot is due after so many bytes of log.
+    due_bytes: u64,
+    /// Or after so many entries.
+    due_entries: u64,
     under_way: bool,
+    /// A full log is no reason for a snapshot before this time.
+    full_not_before: Time,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
     /// Somebody waits for a snapshot that covers this entry.
@@ -33,12 +56,13 @@ impl Taking {
     /// the disk does not write more for snapshots than for entries. It is also due after `entries` entries, because a
     /// node that starts must go through all of them.
     ///
-    /// A snapshot counts with at most a quarter of `max_log_bytes`. Otherwise the log would be full before the next one is due.
-    pub fn new(bytes: u64, entries: u64, max_log_bytes: u64) -> Taking {
+    /// It is due earlier if the log has grown by a quarter of its [`LogRoom`], or is full: a full log does not grow any more.
+    pub fn new(bytes: u64, entries: u64) -> Taking {
         Taking {
-            thresholds: (bytes, entries),
-            max_log_bytes,
+            due_bytes: bytes,
+            due_entries: entries,
             under_way: false,
+            full_not_before: Time(0),
             not_before: Time(0),
             requested_index: 0,
         }
@@ -46,14 +70,14 @@ impl Taking {
 
     /// Whether to take a snapshot now. `applied` is the last applied entry. After the answer "yes" the snapshot
     /// counts as under way, until [`Taking::taken`] or [`Taking::not_taken`] is called.
-    pub fn begin(&mut self, now: Time, applied: Index, log: &impl Log) -> bool {
-        let begins = !self.under_way && self.is_due(now, applied, log);
+    pub fn begin(&mut self, now: Time, applied: Index, log: &impl Log, room: LogRoom) -> bool {
+        let begins = !self.under_way && self.is_due(now, applied, log, room);
         self.under_way |= begins;
         begins
     }
 
     /// Whether this node should take a snapshot now, with its state machine at the index `applied`.
-    fn is_due(&self, now: Time, applied: Index, log: &impl Log) -> bool {
+    fn is_due(&self, now: Time, applied: Index, log: &impl Log, room: LogRoom) -> bool {
         let newest = log.newest();
         let (snapshot_index, snapshot_bytes) =
             newest.map_or((0, 0), |it| (it.position.index, it.bytes));
@@ -64,6 +88,9 @@ impl Taking {
         if now < self.not_before || applied <= snapshot_index {
             return false; // The last attempt has just failed, or nothing is new.
         }
+        if room.is_full && now >= self.full_not_before {
+            return true;
+        }
         if snapshot_index + 1 < log.range().0 {
             return true; // Entries between snapshot and log are missing, so this node could not bring a lagging peer up to date.
         }
@@ -71,25 +98,25 @@ impl Taking {
         // one snapshot after another, and lag even more.
         let grown_bytes = log.bytes_from(snapshot_index + 1);
         let grown_bytes = grown_bytes.saturating_sub(log.bytes_from(applied + 1));
-        // The larger a snapshot is, the more the log must grow first, so that snapshots do not take most of the disk's time.
-        let (_, due_entries) = self.thresholds;
         // Many small entries are a reason, too, because a restart must replay them all. Then a quarter of the size of the
         // snapshot is enough growth.
         let has_many_entries =
-            applied - snapshot_index >= due_entries && grown_bytes >= snapshot_bytes / 4;
-        grown_bytes >= self.growth_until_next(snapshot_bytes) || has_many_entries
+            applied - snapshot_index >= self.due_entries && grown_bytes >= snapshot_bytes / 4;
+        grown_bytes >= self.growth_until_next(snapshot_bytes, room) || has_many_entries
     }
 
     /// By how many bytes the log may grow after a snapshot of this size.
-    fn growth_until_next(&self, snapshot_bytes: u64) -> u64 {
-        let (due_bytes, _) = self.thresholds;
-        due_bytes.max(snapshot_bytes.min(self.max_log_bytes / 4))
+    fn growth_until_next(&self, snapshot_bytes: u64, room: LogRoom) -> u64 {
+        self.due_bytes.max(snapshot_bytes).min(room.bytes / 4)
     }
 
     /// How many bytes of the log may stay for other nodes after a snapshot of this size. A node that `is_fetching` an earlier snapshot
     /// needs all entries since that one, or it would have to begin again.
-    pub fn kept_bytes(&self, snapshot_bytes: u64, is_fetching: bool) -> u64 {
-        KEPT_FOR_OTHERS * self.growth_until_next(if is_fetching { snapshot_bytes } else { 0 })
+    pub fn kept_bytes(&self, snapshot_bytes: u64, is_fetching: bool, room: LogRoom) -> u64 {
+        if room.is_full {
+            return 0;
+        }
+        KEPT_FOR_OTHERS * self.growth_until_next(if is_fetching { snapshot_bytes } else { 0 }, room)
     }
 
     /// Another node waits for a snapshot that covers the committed entry `index`.
@@ -98,8 +125,14 @@ impl Taking {
     }
 
     /// The snapshot is complete.
-    pub fn taken(&mut self) {
+    pub fn taken(&mut self, now: Time) {
         self.under_way = false;
+        self.full_not_before = now + FULL_LOG_PAUSE;
+    }
+
+    /// Whether no snapshot is under way, and the pause after a failure is over.
+    pub fn is_idle(&self, now: Time) -> bool {
+        !self.under_way && now >= self.not_before
     }
 
     /// The snapshot could not be taken. The log stays, and the next attempt comes after [`SNAPSHOT_BACKOFF`]. A node

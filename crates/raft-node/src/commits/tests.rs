@@ -262,31 +262,60 @@ fn a_full_state_machine_is_tried_again_and_answers_meanwhile() {
 #[test]
 fn a_snapshot_is_due_by_bytes_or_entries_or_when_somebody_waits() {
     let mut here = log(1, 100);
-    let mut taking = Taking::new(5_000, 20, u64::MAX);
+    let mut taking = Taking::new(5_000, 20);
+    let room = LogRoom::UNLIMITED;
     let now = Time(0);
-    assert!(!taking.begin(now, 10, &here), "too little");
-    assert!(taking.begin(now, 20, &here), "enough entries");
-    assert!(!taking.begin(now, 100, &here), "one at a time");
-    taking.taken();
+    assert!(!taking.begin(now, 10, &here, room), "too little");
+    assert!(taking.begin(now, 20, &here, room), "enough entries");
+    assert!(!taking.begin(now, 100, &here, room), "one at a time");
+    taking.taken(now);
     here.covered = 20;
-    assert!(!taking.begin(now, 30, &here));
+    assert!(!taking.begin(now, 30, &here, room));
     taking.want(25);
-    assert!(taking.begin(now, 30, &here), "somebody waits");
+    assert!(taking.begin(now, 30, &here, room), "somebody waits");
     taking.not_taken(now);
-    assert!(!taking.begin(now, 100, &here), "not at once");
-    assert!(taking.begin(now + SNAPSHOT_BACKOFF, 100, &here));
-    taking.taken();
+    assert!(!taking.is_idle(now) && taking.is_idle(now + SNAPSHOT_BACKOFF));
+    assert!(!taking.begin(now, 100, &here, room), "not at once");
+    assert!(taking.begin(now + SNAPSHOT_BACKOFF, 100, &here, room));
+    taking.taken(now);
     let damaged = log(50, 100);
     assert!(
-        taking.begin(now + SNAPSHOT_BACKOFF, 51, &damaged),
+        taking.begin(now + SNAPSHOT_BACKOFF, 51, &damaged, room),
         "the newest is gone"
+    );
+}
+
+fn room(bytes: u64, is_full: bool) -> LogRoom {
+    LogRoom { bytes, is_full }
+}
+
+#[test]
+fn a_log_with_little_room_gets_its_snapshot_earlier_and_keeps_less() {
+    let (here, small, full) = (log(1, 100), room(4_000, false), room(4_000, true));
+    let mut taking = Taking::new(1 << 30, 1_000);
+    assert!(!taking.begin(Time(0), 9, &here, small));
+    assert!(taking.begin(Time(0), 10, &here, small));
+    taking.taken(Time(0));
+    let here = Here {
+        covered: 10,
+        ..here
+    };
+    let later = Time(0) + FULL_LOG_PAUSE;
+    assert!(!taking.begin(Time(0), 11, &here, full), "not at once");
+    assert!(!taking.begin(later, 10, &here, full), "nothing is new");
+    assert!(taking.begin(later, 11, &here, full));
+    assert_eq!(
+        [small, full].map(|it| taking.kept_bytes(0, true, it)),
+        [2_000, 0]
     );
 }
 
 #[test]
 fn the_log_keeps_more_while_a_node_fetches_a_large_snapshot() {
-    let taking = Taking::new(10, 20, 1000);
-    let kept = |is_fetching| [5, 100, 5000].map(|bytes| taking.kept_bytes(bytes, is_fetching));
+    let taking = Taking::new(10, 20);
+    let kept = |is_fetching| {
+        [5, 100, 5000].map(|bytes| taking.kept_bytes(bytes, is_fetching, room(1000, false)))
+    };
     assert_eq!((kept(false), kept(true)), ([20, 20, 20], [20, 200, 500]));
 }
 

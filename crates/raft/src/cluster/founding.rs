@@ -26,7 +26,7 @@ use wire::tls::newcomers::{FIRST_FILE, NODE_FILE};
 
 use crate::cluster::membership::{self, MemberView};
 use crate::limits::{
-    DISCOVER_INTERVAL, MAX_DISCOVERED, REFUSAL_SHOWN, RESTORE_PATIENCE, UNANNOUNCED_WINDOWS,
+    BRIEF_ALARM, DISCOVER_INTERVAL, MAX_DISCOVERED, RESTORE_PATIENCE, UNANNOUNCED_WINDOWS,
 };
 use crate::locked;
 use crate::peers::discover::{discover, introducers, known_at};
@@ -240,7 +240,7 @@ async fn ask_introducers(shared: &DaemonState, mut view: watch::Receiver<Arc<Mem
         let introducers = introducers(shared).await.into_iter();
         join_all(introducers.map(|address| known_at(shared, address))).await;
         // The alarm lasts until the next answer.
-        tokio::time::sleep(REFUSAL_SHOWN / 2).await;
+        tokio::time::sleep(BRIEF_ALARM / 2).await;
     }
 }
 

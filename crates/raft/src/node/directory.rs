@@ -159,7 +159,7 @@ pub fn open(
         recovery = create_cluster_from(restore, config, &identity, folder.clone())?;
     }
     let options = raft_disk::Options {
-        segment_bytes: config.segment_bytes,
+        segment_bytes: super::disk_space::segment_bytes(config),
         tail_cache_bytes: config.log_cache_bytes,
         // Prepare the next segment file in the background.
         lay_out_ahead: true,

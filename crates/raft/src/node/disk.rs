@@ -13,7 +13,7 @@ use wire::task::JoinHandle;
 use crate::limits::{ROOM_INTERVAL, WITNESS_INTERVAL};
 use crate::locked;
 use crate::node::directory::{FOLDER, WITNESS_FOLDER};
-use crate::node::disk_space::DiskSpace;
+use crate::node::disk_space::{DiskSpace, segment_bytes};
 use crate::shared::{DaemonState, Ending};
 
 /// Name of the alarm while the disk is full.
@@ -53,7 +53,7 @@ impl Disk {
         });
         let (config, reader) = (&shared.config, store.reader());
         let (folder, usage) = (config.data_dir.join(FOLDER), store.usage());
-        let space = DiskSpace::new(folder, config.max_log_bytes, config.segment_bytes, usage);
+        let space = DiskSpace::new(folder, config.max_log_bytes, segment_bytes(config), usage);
         let witness = Arc::new(witness);
         let (daemon, witness_file) = (shared.clone(), witness.clone());
         // The disk thread calls this with the result of its writes.
@@ -101,12 +101,10 @@ impl Disk {
     pub fn read(&self, from: Index, to: Index, max_bytes: usize) -> JoinHandle<Vec<Entry>> {
         let (reader, shared) = (self.reader.clone(), self.shared.clone());
         wire::task::spawn_blocking(move || match reader.read(from, to, max_bytes) {
-            Ok(entries) => {
-                shared.alarm(READ_ALARM, None);
-                entries
-            }
+            Ok(entries) => entries,
             Err(error) => {
-                shared.alarm(READ_ALARM, Some(error.to_string()));
+                // A good read of other entries must not end the alarm. These ones are read again while somebody needs them.
+                shared.brief_alarm(READ_ALARM, Some(error.to_string()));
                 Vec::new()
             }
         })

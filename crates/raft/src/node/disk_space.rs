@@ -13,11 +13,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use config::Config;
 use raft_disk::{Disk as _, RealDisk};
+use raft_node::commits::LogRoom;
 
 use crate::limits::{DISK_RESERVE_BYTES, ROOM_INTERVAL, ROOM_MEASURED};
 use crate::locked;
 use crate::shared::{DaemonState, ROOM_ALARM};
+
+/// The log is deleted in whole segments, so `MaxLogBytes` must have room for at least so many.
+const MIN_SEGMENTS: u64 = 8;
+
+/// The disk is assumed to have at least so much room for the log. Otherwise a nearly full disk would cause constant snapshots.
+const MIN_LOG_ROOM_ON_DISK: u64 = 256 << 20;
+
+/// The size of new segments of the log.
+pub fn segment_bytes(config: &Config) -> u64 {
+    config
+        .segment_bytes
+        .min(config.max_log_bytes / MIN_SEGMENTS)
+}
 
 pub struct DiskSpace {
     directory: PathBuf,
@@ -73,7 +88,7 @@ impl DiskSpace {
     /// Admits so many bytes to the log, or says why not.
     pub fn admit(&self, bytes: u64) -> Result<(), String> {
         let log = self.log_bytes();
-        if log.saturating_add(bytes) > self.max_log_bytes {
+        if self.is_at_limit(bytes) {
             return Err(format!(
                 "the log has {log} bytes, and MaxLogBytes is {}: it shrinks with the next snapshot, \
                  if the state machine supports them; otherwise raise it",
@@ -110,22 +125,45 @@ impl DiskSpace {
 
     /// Checks that so many bytes fit on the disk now, without reserving them.
     pub fn check_disk(&self, bytes: u64) -> Result<(), String> {
-        self.admit_to_disk(0)?;
-        let measured = locked(&self.measured);
-        if measured.admitted.saturating_add(bytes) <= measured.free {
+        let free = self.free_bytes();
+        if bytes <= free {
             return Ok(());
         }
         Err(format!(
-            "{bytes} bytes do not fit on the disk of {}, which has {} above its reserve: free some space",
-            self.directory.display(),
-            measured.free.saturating_sub(measured.admitted)
+            "{bytes} bytes do not fit on the disk of {}, which has {free} above its reserve: free some space",
+            self.directory.display()
         ))
     }
 
     /// Whether the log may grow by an entry of so many bytes.
     pub fn may_grow(&self, bytes: u64) -> bool {
-        let log = self.log_bytes().saturating_add(bytes);
-        log <= self.max_log_bytes && self.check_disk(bytes).is_ok()
+        !self.is_at_limit(bytes) && self.check_disk(bytes).is_ok()
+    }
+
+    /// Whether an entry of so many bytes would pass `MaxLogBytes`.
+    fn is_at_limit(&self, bytes: u64) -> bool {
+        self.log_bytes().saturating_add(bytes) > self.max_log_bytes
+    }
+
+    /// How large the log may become, if another snapshot of `snapshot_bytes` must fit beside it. The log is full if it cannot take an
+    /// entry of `entry_bytes`.
+    pub fn log_room(&self, snapshot_bytes: u64, entry_bytes: u64) -> LogRoom {
+        // The first and the last segment are only partly used.
+        let by_limit = self.max_log_bytes.saturating_sub(2 * self.segment_bytes);
+        let by_disk = (self.log_bytes() + self.free_bytes()).saturating_sub(snapshot_bytes);
+        LogRoom {
+            bytes: by_limit.min(by_disk.max(MIN_LOG_ROOM_ON_DISK)),
+            // `MaxEntryBytes` may be above the limit of the log, and an empty log must not count as full.
+            is_full: self.is_at_limit(entry_bytes.min(self.max_log_bytes / MIN_SEGMENTS)),
+        }
+    }
+
+    /// The free bytes above the reserve.
+    fn free_bytes(&self) -> u64 {
+        // This measures again if it is time for that.
+        let _ = self.admit_to_disk(0);
+        let measured = locked(&self.measured);
+        measured.free.saturating_sub(measured.admitted)
     }
 
     fn measure(&self, measured: &mut Measured) {
@@ -207,5 +245,16 @@ mod tests {
         assert!(shared.check_room_for(0).is_ok() && shared.check_room_for(1).is_err());
         drop(waiting);
         assert_eq!(shared.check_room_for(1), Ok(()));
+    }
+
+    #[test]
+    fn a_small_log_is_not_always_full() {
+        let directory = tempfile::tempdir().unwrap();
+        let is_full = |used| {
+            let usage = Arc::new(AtomicU64::new(used));
+            let space = DiskSpace::new(directory.path().to_owned(), 800, 100, usage);
+            space.log_room(0, 4000).is_full
+        };
+        assert_eq!([0, 700, 701].map(is_full), [false, false, true]);
     }
 }

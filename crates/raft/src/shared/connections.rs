@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_core::NodeId;
-use tokio::time::Instant;
 use tokio_util::either::Either;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -13,7 +12,7 @@ use wire::raft::ErrorKind;
 use wire::status::detail_of;
 use wire::tls::{Credential, is_plain_text};
 
-use crate::limits::{CONNECT_DEADLINE, REFUSAL_SHOWN, STREAM_DEADLINE};
+use crate::limits::{CONNECT_DEADLINE, STREAM_DEADLINE};
 use crate::net;
 use crate::shared::DaemonState;
 
@@ -143,7 +142,7 @@ impl DaemonState {
             let name = node.map_or("a node".to_owned(), |node| self.name_of(node));
             let sentence = refused.map(|why| format!("{name} at {location}: {why}"));
             let who = node.map_or(location.to_owned(), |node| node.to_string());
-            self.refusal(format!("certificate {who}"), sentence);
+            self.brief_alarm(format!("certificate {who}"), sentence);
         }
     }
 
@@ -157,11 +156,7 @@ impl DaemonState {
             let location = net::listed(addresses);
             let denial = error.filter(is_denial);
             let sentence = denial.map(|status| format!("{location} says: {}", status.message()));
-            self.refusal(format!("denied at {location}"), sentence);
+            self.brief_alarm(format!("denied at {location}"), sentence);
         }
-    }
-
-    fn refusal(&self, name: String, sentence: Option<String>) {
-        self.set_alarm(name.into(), sentence, Some(Instant::now() + REFUSAL_SHOWN));
     }
 }

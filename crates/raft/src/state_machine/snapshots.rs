@@ -18,12 +18,13 @@ mod state;
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::apply_state::ApplyState;
 use raft_core::{Index, Input, Position, SnapshotMeta, Time};
 use raft_disk::{SnapshotError, SnapshotInfo, SnapshotStore};
-use raft_node::commits::{self, Log, Newest, SNAPSHOT_BACKOFF, Taking};
+use raft_node::commits::{self, FULL_LOG_PAUSE, Log, LogRoom, Newest, SNAPSHOT_BACKOFF, Taking};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -33,7 +34,7 @@ use wire::task::spawn_blocking;
 use crate::joined;
 use crate::limits::{
     MAX_SAVES, MAX_SNAPSHOT_CHUNK_BYTES, MAX_SNAPSHOT_STREAMS, SNAPSHOT_CHUNK_DEADLINE,
-    SNAPSHOT_PARTS,
+    SNAPSHOT_CLEANUP_INTERVAL, SNAPSHOT_PARTS,
 };
 use crate::locked;
 use crate::net::status_line;
@@ -109,14 +110,7 @@ impl Snapshots {
         let state = Coordination {
             began: Instant::now(),
             // Decides when the next snapshot is due.
-            schedule: Mutex::new(Taking::new(
-                config.snapshot_bytes,
-                config.snapshot_entries,
-                // The first and the last segment are only partly used.
-                config
-                    .max_log_bytes
-                    .saturating_sub(2 * config.segment_bytes),
-            )),
+            schedule: Mutex::new(Taking::new(config.snapshot_bytes, config.snapshot_entries)),
             // Wakes the task that applies entries, which also starts snapshots.
             wake_applier: Notify::new(),
             download_permit: Arc::new(Semaphore::new(1)),
@@ -183,14 +177,36 @@ impl Snapshots {
 
     // ---- taking ----
 
-    /// Resolves when a snapshot may be due although nothing was applied: after a failure, or because one is damaged.
+    /// Resolves when a snapshot may be due although nothing was applied: after a failure, because one is damaged, or the log is full.
     pub async fn may_be_due(&self) {
         self.state.wake_applier.notified().await;
     }
 
     /// Whether a snapshot is to be taken now. If so, [`Snapshots::write`] or [`Snapshots::note_failed_attempt`] must follow.
     pub fn begin_if_due(&self, applied: Index) -> bool {
-        locked(&self.state.schedule).begin(self.now(), applied, self)
+        let (now, room) = (self.now(), self.log_room());
+        let mut schedule = locked(&self.state.schedule);
+        let begins = schedule.begin(now, applied, self, room);
+        // A snapshot that has failed may have been only for a backup. Then no other attempt follows.
+        if schedule.is_idle(now) {
+            self.shared.alarm(TAKE_ALARM, None);
+        }
+        begins
+    }
+
+    fn log_room(&self) -> LogRoom {
+        let snapshot_bytes = self.newest().map_or(0, |newest| newest.file_bytes);
+        let largest_entry = self.shared.config.max_entry_bytes as u64;
+        self.disk.space.log_room(snapshot_bytes, largest_entry)
+    }
+
+    /// Lets the task that applies entries check after this pause whether a snapshot is due.
+    fn check_again_after(&self, pause: Duration) {
+        let state = self.state.clone();
+        wire::task::spawn(async move {
+            tokio::time::sleep(pause).await;
+            state.wake_applier.notify_one();
+        });
     }
 
     /// Writes a snapshot to the disk in a background task. `taken` has its metadata and the stream of chunks that the state machine
@@ -216,16 +232,13 @@ impl Snapshots {
                     // Deletes older snapshots, and lets the Raft core compact the log.
                     snapshots.announce_to_core(info.meta, bytes).await;
                     // Mark this attempt as finished before waking anybody, because a woken task may ask for another snapshot at once.
-                    locked(&snapshots.state.schedule).taken();
+                    locked(&snapshots.state.schedule).taken(snapshots.now());
+                    snapshots.check_again_after(FULL_LOG_PAUSE);
                     // Wake the task that starts snapshots, and the clients that wait for one (`None`: no error).
                     snapshots.state.wake_applier.notify_one();
                     snapshots.state.last_attempt_error.send_replace(None);
                 }
-                Err(reason) => {
-                    // An older snapshot that was kept for a peer may take the room that the next attempt needs.
-                    snapshots.remove_older().await;
-                    snapshots.note_failed_attempt(&reason);
-                }
+                Err(reason) => snapshots.note_failed_attempt(&reason),
             }
         });
     }
@@ -233,16 +246,21 @@ impl Snapshots {
     /// No snapshot could be taken. The log is kept, there is an alarm, and later there will be another attempt.
     pub fn note_failed_attempt(&self, reason: &str) {
         locked(&self.state.schedule).not_taken(self.now());
-        let state = self.state.clone();
-        wire::task::spawn(async move {
-            tokio::time::sleep(SNAPSHOT_BACKOFF).await;
-            state.wake_applier.notify_one();
-        });
+        self.check_again_after(SNAPSHOT_BACKOFF);
         let sentence = format!("no snapshot could be taken, so the log grows on: {reason}");
         self.shared.alarm(TAKE_ALARM, Some(sentence));
         self.state
             .last_attempt_error
             .send_replace(Some(reason.to_owned()));
+    }
+
+    /// Removes unused files for as long as the daemon runs. That cannot wait for the next snapshot, which may need their room.
+    pub async fn clean_up(self) {
+        loop {
+            tokio::time::sleep(SNAPSHOT_CLEANUP_INTERVAL).await;
+            self.remove_older().await;
+            self.remove_useless_download().await;
+        }
     }
 
     /// Removes all snapshots but the newest, except those that a peer is still fetching.
@@ -261,8 +279,11 @@ impl Snapshots {
         let is_fetching = !locked(&self.state.recently_served).wanted().is_empty();
         // What the log keeps now stays until the next snapshot. The log, the state and that snapshot each need about this size till then.
         let has_room = self.disk.space.check_disk(3 * file_bytes).is_ok();
-        let kept_bytes =
-            locked(&self.state.schedule).kept_bytes(file_bytes, is_fetching && has_room);
+        let kept_bytes = locked(&self.state.schedule).kept_bytes(
+            file_bytes,
+            is_fetching && has_room,
+            self.log_room(),
+        );
         let keep_from = self.disk.reader.index_within(kept_bytes);
         let taken = Input::SnapshotTaken {
             snapshot,

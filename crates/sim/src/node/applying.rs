@@ -11,7 +11,8 @@ use raft_core::waiters::Answer;
 use raft_core::{Index, Input, Payload, Position, Raft, Time};
 use raft_disk::{Disk, LogReader, SnapshotError, SnapshotStore};
 use raft_node::commits::{
-    Batch, BatchFailure, Commits, Hello, Log, Newest, Next, Over, Taking, apply_state_behind,
+    Batch, BatchFailure, Commits, Hello, Log, LogRoom, Newest, Next, Over, Taking,
+    apply_state_behind,
 };
 use state_machine::key_value::FORMAT;
 
@@ -75,7 +76,7 @@ impl Applying {
             due: (0, 0),
             called_at: None,
             wake_at: Time(0),
-            taking: Taking::new(entries * ENTRY_BYTES / 2, entries, u64::MAX),
+            taking: Taking::new(entries * ENTRY_BYTES / 2, entries),
             is_writing: false,
         }
     }
@@ -462,7 +463,10 @@ impl Process {
         let log = LogView(&self.raft, &self.reader, &self.snapshots);
         let applying = &mut self.applying;
         // `taking` decides whether a snapshot is due. If so, it counts the snapshot as under way from now on.
-        if !applying.taking.begin(now, applied, &log) {
+        if !applying
+            .taking
+            .begin(now, applied, &log, LogRoom::UNLIMITED)
+        {
             return;
         }
         match self.begin_snapshot(env, applied) {
@@ -509,7 +513,7 @@ impl Process {
         self.applying.is_writing = false;
         match taken.write(&self.snapshots) {
             Ok(()) => {
-                self.applying.taking.taken(); // The snapshot is no longer under way.
+                self.applying.taking.taken(env.now()); // The snapshot is no longer under way.
                 self.applying.commits.look(); // Check whether the next snapshot is due already.
                 let meta = Arc::new(taken.meta.clone());
                 self.check_snapshot_durable(env);

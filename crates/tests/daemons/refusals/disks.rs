@@ -13,6 +13,7 @@ use wire::status::detail_of;
 
 use super::writer::{SOON, all_live, ended, sentence};
 use crate::cluster::{Cluster, PROCESSES, Process};
+use crate::{saving::Forgetful, snapshots::Machine};
 
 /// A tmpfs in a namespace of its own, reached through the process that lives there.
 struct Mount {
@@ -222,6 +223,41 @@ fn an_old_snapshot_gives_way_when_there_is_no_room_for_a_new_one() {
     drop(cluster);
 }
 
+#[test]
+fn the_alarm_of_a_failed_backup_ends_without_another_snapshot() {
+    let Some((mounts, mut cluster)) = with_small_disks(1, &[1], "size=48m") else {
+        return;
+    };
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    cluster.put(1, "PUT a 1").unwrap();
+    cluster.wait_until_idle(SOON);
+    mounts[0].fill_up();
+    let has_alarm = |cluster: &Cluster, text: &str| {
+        cluster
+            .status(1)
+            .unwrap()
+            .alarms
+            .iter()
+            .any(|it| it.contains(text))
+    };
+    cluster.eventually("it is full", SOON, |it| {
+        has_alarm(it, "is full").then_some(())
+    });
+    let saved = cluster.folder().join("saved").display().to_string();
+    assert!(
+        !cluster
+            .raft_client(&["snapshot", "save", &saved])
+            .status
+            .success()
+    );
+    assert!(has_alarm(&cluster, "no snapshot"));
+    mounts[0].make_room();
+    cluster.eventually("the alarm ends", 2 * SOON, |it| {
+        (!has_alarm(it, "no snapshot")).then_some(())
+    });
+}
+
 /// Bytes of a value with which a small disk fills up soon.
 const VALUE_BYTES: usize = 100_000;
 
@@ -245,6 +281,12 @@ impl LargeWrites {
         assert_eq!(reply.kind(), ResultKind::Ok);
         self.acknowledged.push(self.tried);
         Ok(())
+    }
+
+    fn put_when_there_is_room(&mut self, cluster: &Cluster, count: usize) {
+        for _ in 0..count {
+            cluster.eventually("the log has room", SOON, |it| self.put_one(it, 1).ok());
+        }
     }
 
     fn are_all_there(&self, cluster: &Cluster, number: usize) {
@@ -533,50 +575,82 @@ fn a_full_follower_is_replaced_by_a_spare() {
     cluster.eventually("writes go on", SOON, |it| it.put(1, "PUT a 3").ok());
 }
 
-#[test]
-fn a_state_that_is_larger_than_the_limit_of_the_log_still_gets_snapshots() {
+/// A single node whose log may have so many bytes. It is not started.
+fn with_log_limit(bytes: u64) -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.set("LEEKY_FOUND_ALONE", "true");
     cluster.set("LEEKY_SEGMENT_BYTES", &(1 << 20).to_string());
+    cluster.set("LEEKY_MAX_LOG_BYTES", &bytes.to_string());
+    cluster
+}
+
+fn restart_with_log_limit(cluster: &mut Cluster, bytes: u64) {
+    let ended = cluster.terminate(1, Process::Raft, SOON);
+    assert_eq!(ended.code(), Some(0));
+    cluster.set("LEEKY_MAX_LOG_BYTES", &bytes.to_string());
+    cluster.start_process(1, Process::Raft);
+    cluster.wait_for_voters(1, SOON);
+}
+
+#[test]
+fn a_state_that_is_larger_than_the_limit_of_the_log_still_gets_snapshots() {
+    let mut cluster = with_log_limit(10 << 20);
     cluster.set("LEEKY_SNAPSHOT_BYTES", &(1 << 20).to_string());
-    cluster.set("LEEKY_MAX_LOG_BYTES", &(10 << 20).to_string());
     cluster.start_all();
     cluster.wait_for_voters(1, SOON);
     let mut writes = LargeWrites::default();
-    for _ in 0..300 {
-        cluster.eventually("the log has room", SOON, |it| writes.put_one(it, 1).ok());
-    }
+    writes.put_when_there_is_room(&cluster, 300);
     writes.are_all_there(&cluster, 1);
 }
 
 #[test]
-fn a_log_at_its_limit_refuses_writes_until_the_limit_is_raised() {
-    let mut cluster = Cluster::new(1);
-    cluster.set("LEEKY_FOUND_ALONE", "true");
-    cluster.set("LEEKY_SEGMENT_BYTES", &(1 << 20).to_string());
-    cluster.set("LEEKY_MAX_LOG_BYTES", &(4 << 20).to_string());
+fn writes_go_on_when_the_limit_of_the_log_is_lowered_to_two_segments() {
+    let mut cluster = with_log_limit(1 << 30);
     cluster.start_all();
     cluster.wait_for_voters(1, SOON);
     let mut writes = LargeWrites::default();
-    let refused = loop {
-        assert!(writes.tried < 100, "the log has no limit");
-        if let Err(kind) = writes.put_one(&cluster, 1) {
-            break kind;
-        }
+    writes.put_when_there_is_room(&cluster, 50);
+    // After this snapshot the log is kept, and does not grow enough for the next one.
+    let saved = cluster.folder().join("saved").display().to_string();
+    cluster.says(&["snapshot", "save", &saved]);
+    restart_with_log_limit(&mut cluster, 2 << 20);
+    writes.put_when_there_is_room(&cluster, 50);
+    writes.are_all_there(&cluster, 1);
+}
+
+#[test]
+fn a_snapshot_is_taken_before_the_log_fills_the_disk() {
+    let Some((_mounts, mut cluster)) = with_small_disks(1, &[1], "size=400m") else {
+        return;
     };
-    assert_eq!(refused, ErrorKind::LogFull);
+    cluster.set("LEEKY_SNAPSHOT_BYTES", &(1 << 30).to_string());
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    let entry = format!("PUT same {}", value(0).repeat(5));
+    for _ in 0..1000 {
+        cluster.eventually("the disk has room", SOON, |it| it.put(1, &entry).ok());
+    }
+}
+
+#[test]
+fn a_log_at_its_limit_refuses_writes_until_the_limit_is_raised() {
+    let mut cluster = with_log_limit(4 << 20);
+    // It has no snapshots, and counts its entries.
+    let _machine = Machine::start(&cluster, 1, Forgetful::default);
+    cluster.start_process(1, Process::Member);
+    cluster.start_process(1, Process::Raft);
+    cluster.wait_for_voters(1, SOON);
+    let mut writes = LargeWrites::default();
+    let refused = (0..100).find_map(|_| writes.put_one(&cluster, 1).err());
+    assert_eq!(refused, Some(ErrorKind::LogFull));
     let output = cluster.raft_client(&["PUT", "one", "more"]);
     assert_eq!(output.status.code(), Some(13));
     assert!(sentence(&output).contains(&format!("MaxLogBytes is {}", 4 << 20)));
-    writes.are_all_there(&cluster, 1);
-    let ended = cluster.terminate(1, Process::Raft, SOON);
-    assert_eq!(ended.code(), Some(0));
-    cluster.set("LEEKY_MAX_LOG_BYTES", &(8 << 20).to_string());
-    cluster.start_process(1, Process::Raft);
-    cluster.wait_for_voters(1, SOON);
+    let counted = |cluster: &Cluster| cluster.query(1, "count", false).unwrap().data;
+    assert_eq!(counted(&cluster), writes.acknowledged.len().to_string());
+    restart_with_log_limit(&mut cluster, 8 << 20);
     for _ in 0..10 {
         writes.put_one(&cluster, 1).unwrap();
     }
-    writes.are_all_there(&cluster, 1);
-    all_live(&mut cluster);
+    assert_eq!(counted(&cluster), writes.acknowledged.len().to_string());
 }

@@ -84,6 +84,23 @@ impl Snapshots {
             .await;
     }
 
+    /// Removes what an interrupted download has left, if the log has brought those entries meanwhile.
+    pub(super) async fn remove_useless_download(&self) {
+        let Ok(_permit) = self.state.download_permit.try_acquire() else {
+            return;
+        };
+        // A state machine that is not in use may wait for the download, because this node's own snapshot is damaged.
+        let applied = match &*self.shared.machine.borrow() {
+            machine if machine.queries.is_some() => machine.applied,
+            _ => return,
+        };
+        let store = self.store.clone();
+        let removed = spawn_blocking(move || store.discard_begun(applied));
+        if let Err(failure) = joined(removed).await {
+            say!(warn, "SNAPSHOT-X", "a part of a snapshot stays: {failure}");
+        }
+    }
+
     fn note_failed_download(&self, from: NodeId, reason: &str) {
         say!(info, "SNAPSHOT-X", "from {from}: {reason}");
         let sentence = format!("a snapshot could not be fetched from {from} so far: {reason}");
@@ -129,11 +146,7 @@ impl Snapshots {
         let offer = ask_for_offer(&mut client, request.clone()).await?;
         fetch.check_offer(offer.position, commit_index, self.shared.core().term)?;
         let missing_bytes = offer.file_bytes.saturating_sub(partial_bytes);
-        if let Err(no_room) = self.disk.space.check_disk(missing_bytes) {
-            // This may make room for the next attempt.
-            self.remove_older().await;
-            return Err(no_room);
-        }
+        self.disk.space.check_disk(missing_bytes)?;
 
         // Second call: download the file that was offered.
         let store = self.store.clone();
