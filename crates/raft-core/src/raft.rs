@@ -791,6 +791,8 @@ impl Raft {
             let is_quick = self.now.since(write.since) < self.options.elect_timeout_min / 2;
             if is_quick && self.disk.sick && !test_injects_bug!(SickNeverHeals) {
                 self.disk.sick = false;
+                // Forget the slow sync: an idle node would report it until its next write.
+                self.disk.syncs[1] = self.disk.syncs[0];
                 self.event(Event::DiskHealth { sick: false });
             }
         }
@@ -824,7 +826,11 @@ impl Raft {
             Some(write) if !self.disk.sick => {
                 self.disk.waiting_since.max(write.since) + self.options.elect_timeout_max
             }
-            None if self.disk.sick && self.disk.outstanding.is_empty() => {
+            // Not in an election, where a vote would have to wait behind that write.
+            None if self.disk.sick
+                && self.disk.outstanding.is_empty()
+                && self.leader().is_some() =>
+            {
                 self.disk.waiting_since + self.options.elect_timeout_max
             }
             _ => Time::NEVER,

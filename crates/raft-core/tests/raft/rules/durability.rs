@@ -137,7 +137,25 @@ fn a_sick_disk_is_tried_again_without_clients() {
     let last = one.raft.last();
     assert_eq!(run(&mut one, 60, 10), 1, "one quick write is enough");
     assert!(!one.raft.health().disk_sick);
+    assert!(one.raft.health().sync <= milliseconds(10));
     assert_eq!(one.raft.last(), last, "it is no entry");
+}
+
+/// Rule: sick disk. In an election, a vote would have to wait behind the write that tries the disk.
+#[test]
+fn a_sick_disk_is_not_tried_without_a_leader() {
+    for (message, writes) in [(heartbeat(2, 0, &[]), 1), (ask(2, VOTE, at(1, 1)), 0)] {
+        let mut one = One::new(1, &[1, 2, 3], &[1]);
+        for _ in 0..2 {
+            one.now = one.now + SECOND * 2;
+            one.hear_only(2, message.clone());
+        }
+        one.sync();
+        assert!(one.raft.health().disk_sick);
+        one.now = one.now + SECOND * 2;
+        one.hear_only(2, message);
+        assert_eq!(one.queue.len(), writes);
+    }
 }
 
 /// Rule: sick disk. The sick wait four times longer, and not for ever.
