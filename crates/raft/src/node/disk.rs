@@ -103,8 +103,9 @@ impl Disk {
         wire::task::spawn_blocking(move || match reader.read(from, to, max_bytes) {
             Ok(entries) => entries,
             Err(error) => {
+                let advice = "If this node leads, let another one lead: raft-client transfer";
                 // A good read of other entries must not end the alarm. These ones are read again while somebody needs them.
-                shared.brief_alarm(READ_ALARM, Some(error.to_string()));
+                shared.brief_alarm(READ_ALARM, Some(format!("{error}. {advice}")));
                 Vec::new()
             }
         })
