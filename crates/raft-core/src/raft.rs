@@ -820,21 +820,17 @@ impl Raft {
     /// The disk counts as sick if it reports no write until then. The time begins when the disk turns to a
     /// write of usual size. For a sick disk, this is the time at which it is tried again.
     fn disk_deadline(&self) -> Time {
-        let usual = self.options.max_batch_bytes;
-        let mut writes = self.disk.outstanding.iter();
-        match writes.find(|write| write.bytes <= usual) {
-            Some(write) if !self.disk.sick => {
-                self.disk.waiting_since.max(write.since) + self.options.elect_timeout_max
-            }
-            // Not in an election, where a vote would have to wait behind that write.
-            None if self.disk.sick
-                && self.disk.outstanding.is_empty()
-                && self.leader().is_some() =>
-            {
-                self.disk.waiting_since + self.options.elect_timeout_max
-            }
-            _ => Time::NEVER,
-        }
+        let disk = &self.disk;
+        let since = if disk.sick {
+            // Do not try it during an election: a vote would have to wait behind that write.
+            let may_try = disk.outstanding.is_empty() && self.leader().is_some();
+            may_try.then_some(disk.waiting_since)
+        } else {
+            let usual = self.options.max_batch_bytes;
+            let write = disk.outstanding.iter().find(|write| write.bytes <= usual);
+            write.map(|write| disk.waiting_since.max(write.since))
+        };
+        since.map_or(Time::NEVER, |it| it + self.options.elect_timeout_max)
     }
 
     fn run_timers(&mut self) {

@@ -300,7 +300,7 @@ pub const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
 /// A snapshot that a peer fetches is kept for so long after the last part, so that the peer can resume.
 pub const SNAPSHOT_SERVED: Duration = Duration::from_secs(60);
 
-/// So often a node looks for files of snapshots that nobody needs any more.
+/// How often a node looks for files of snapshots that nobody needs any more.
 pub const SNAPSHOT_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bytes of one chunk of a state machine's snapshot.

@@ -580,7 +580,7 @@ impl DaemonState {
         self.set_alarm(name.into(), sentence, None);
     }
 
-    /// The same, but the alarm ends by itself after [`BRIEF_ALARM`], unless it is raised again.
+    /// Raises or clears an alarm that ends by itself after [`BRIEF_ALARM`], unless it is raised again.
     pub fn brief_alarm(&self, name: impl Into<Cow<'static, str>>, sentence: Option<String>) {
         self.set_alarm(name.into(), sentence, Some(Instant::now() + BRIEF_ALARM));
     }

@@ -146,7 +146,7 @@ impl DiskSpace {
     }
 
     /// How large the log may become, if another snapshot of `snapshot_bytes` must fit beside it. The log is full if it cannot take an
-    /// entry of `entry_bytes`.
+    /// entry of `entry_bytes`, which counts with at most an eighth of the limit.
     pub fn log_room(&self, snapshot_bytes: u64, entry_bytes: u64) -> LogRoom {
         // The first and the last segment are only partly used.
         let by_limit = self.max_log_bytes.saturating_sub(2 * self.segment_bytes);

@@ -196,7 +196,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             format!("{who} ({peer}) said what no correct node says: {what}")
         }
         Event::DiskHealth { .. } => {
-            "the disk has completed no write for ElectTimeoutMax: this node does not lead if another one can. As the leader it \
+            "the disk has completed no write for ElectTimeoutMax: this node does not lead, unless it is elected again. Then it \
              refuses writes until the disk is quick again".into()
         }
     }

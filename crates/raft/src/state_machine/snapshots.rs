@@ -187,7 +187,7 @@ impl Snapshots {
         let (now, room) = (self.now(), self.log_room());
         let mut schedule = locked(&self.state.schedule);
         let begins = schedule.begin(now, applied, self, room);
-        // A snapshot that has failed may have been only for a backup. Then no other attempt follows.
+        // A failed snapshot is not tried again if only a backup needed it. So its alarm also ends when no snapshot is due.
         if schedule.is_idle(now) {
             self.shared.alarm(TAKE_ALARM, None);
         }
