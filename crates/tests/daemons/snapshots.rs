@@ -107,18 +107,20 @@ fn what_downloads_have_left_is_removed_also_in_an_idle_cluster() {
     let index = cluster.status(1).unwrap().commit_index;
     cluster.wait_for_applied(&[newcomer], index, SOON);
     write(&cluster, 1, 0..100);
+    let snapshots = |cluster: &Cluster| {
+        let files = cluster.data(1).join("raft").read_dir().unwrap();
+        let names = files.map(|it| it.unwrap().file_name().into_string().unwrap());
+        names.filter(|it| it.starts_with("snapshot-")).count()
+    };
+    cluster.eventually("the old snapshot is kept", SOON, |it| {
+        (snapshots(it) > 1).then_some(())
+    });
     // What an interrupted download of the snapshot as of entry 5 leaves.
     let partial = format!(
         "raft/snapshot-receiving-{:016x}-{:016x}-{:016x}-00000000.tmp",
         5, 1, 999
     );
     std::fs::write(cluster.data(1).join(partial), "begun").unwrap();
-    let snapshots = |cluster: &Cluster| {
-        let files = cluster.data(1).join("raft").read_dir().unwrap();
-        let names = files.map(|it| it.unwrap().file_name().into_string().unwrap());
-        names.filter(|it| it.starts_with("snapshot-")).count()
-    };
-    assert!(snapshots(&cluster) > 1);
     // The peer may resume for a minute, and the node cleans up every 10 s.
     let kept = Duration::from_secs(70);
     cluster.eventually("it is removed", kept + SOON, |it| {

@@ -653,4 +653,5 @@ fn a_log_at_its_limit_refuses_writes_until_the_limit_is_raised() {
         writes.put_one(&cluster, 1).unwrap();
     }
     assert_eq!(counted(&cluster), writes.acknowledged.len().to_string());
+    assert!(cluster.runs(1, Process::Member) && cluster.runs(1, Process::Raft));
 }
