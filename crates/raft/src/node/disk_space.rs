@@ -10,7 +10,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use config::Config;
@@ -104,14 +104,7 @@ impl DiskSpace {
     /// The file system is not asked on every call. `measured.free` is the space above the reserve at the last measurement, and
     /// `measured.admitted` is the sum of the bytes that were allowed since.
     pub fn admit_to_disk(&self, bytes: u64) -> Result<(), String> {
-        let mut measured = locked(&self.measured);
-        // `ROOM_MEASURED` is how long a measurement stays valid.
-        let is_stale = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
-        // Also measure again once an eighth of the free space is used up, because the state machine's file may grow on the same disk
-        // by several bytes for each byte of the log.
-        if is_stale || measured.admitted.saturating_add(bytes) > measured.free / 8 {
-            self.measure(&mut measured);
-        }
+        let mut measured = self.fresh_measurement(bytes);
         if measured.admitted.saturating_add(bytes) > measured.free {
             return Err(format!(
                 "the disk of {} is full but for the reserve of {} bytes: free some space",
@@ -160,10 +153,21 @@ impl DiskSpace {
 
     /// The free bytes above the reserve.
     fn free_bytes(&self) -> u64 {
-        // This measures again if it is time for that.
-        let _ = self.admit_to_disk(0);
-        let measured = locked(&self.measured);
+        let measured = self.fresh_measurement(0);
         measured.free.saturating_sub(measured.admitted)
+    }
+
+    /// Locks the measurement of the disk. Measures again first if it is too old to decide about `bytes` more.
+    fn fresh_measurement(&self, bytes: u64) -> MutexGuard<'_, Measured> {
+        let mut measured = locked(&self.measured);
+        // `ROOM_MEASURED` is how long a measurement stays valid.
+        let is_stale = measured.at.is_none_or(|at| at.elapsed() > ROOM_MEASURED);
+        // Also measure again once an eighth of the free space is used up, because the state machine's file may grow on the same disk
+        // by several bytes for each byte of the log.
+        if is_stale || measured.admitted.saturating_add(bytes) > measured.free / 8 {
+            self.measure(&mut measured);
+        }
+        measured
     }
 
     fn measure(&self, measured: &mut Measured) {
