@@ -36,7 +36,7 @@ pub async fn run(index: &IndexClient, options: Options) -> anyhow::Result<()> {
 fn print_for_people(health: &Health) -> std::io::Result<()> {
     let mut out = stdout();
     let mut stores = Vec::from_iter(&health.stores);
-    // So node-2 comes before node-10.
+    // Shorter names come first, so that node-2 comes before node-10.
     stores.sort_by_key(|it| (it.node.len(), &it.node));
     for store in stores {
         // `is_away`: unreachable. `is_leaving`: being drained. `has_left`: drained completely.

@@ -267,7 +267,7 @@ pub(super) fn discard_partial(shared: &SharedStore, up_to: Index) -> Result<(), 
     let mut receiving = shared.receiving();
     for name in names(&*shared.disk, RECEIVING)? {
         if offer_of(&name).is_some_and(|offer| offer.position.index <= up_to) {
-            // An open file would keep its room.
+            // Close the file first: the disk frees its space only then.
             receiving.partial = None;
             remove(&*shared.disk, &name)?;
         }

@@ -261,7 +261,7 @@ class Calls:
                     self._leader = reply.leader.address if reply.leader.address in self._addresses else ""
                     return reply
                 if reply.kind == "OTHER_CLUSTER":
-                    # It may have taken the old address of a node. Only at an endpoint is that the user's mistake.
+                    # Another cluster may have taken a node's old address. Go on, unless the endpoints still name it.
                     self._addresses = (yield self._resolve(deadline)) or self._addresses
                     if address not in self._addresses:
                         reply = Failure(reply.reason)
