@@ -17,7 +17,10 @@ const FAILURES_RECORDED: u32 = 1004;
 
 /// From this version on, a store that leaves stays in the list when a node with another name takes its address.
 const LEAVES_KEPT: u32 = 1005;
-const _: () = assert!(LEAVES_KEPT <= crate::VERSION);
+
+/// From this version on, a store that is leaving does not count as a holder of an upload.
+const NEW_HOLDERS_STAY: u32 = 1006;
+const _: () = assert!(NEW_HOLDERS_STAY <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -101,15 +104,20 @@ impl Transaction<'_> {
 
     /// Checks that enough *stores* (folders of file bytes, one on each node) have newly uploaded bytes, before the index records them.
     /// `claimed` are the stores that have acknowledged the write, each with the incarnation number of its process. A store that has
-    /// restarted since then does not count, because it may have come back with an old disk.
+    /// restarted since then does not count, because it may have come back with an old disk. Nor does one that is leaving, because
+    /// its operator may have heard already that it holds nothing.
     ///
     /// Returns the ids of up to [`COPIES`] stores. Refuses if there are fewer than [`LEAST_COPIES`], unless the cluster was founded to
     /// have a single node (`alone`) and has only one store.
     pub fn valid_holders(&self, claimed: &[Holder]) -> IndexResult<Vec<u64>> {
         let mut holders = Vec::new();
+        let must_stay = self.version >= NEW_HOLDERS_STAY && !test_removes_rule!(NewHoldersStay);
         // The limit keeps a long list from making the entry slow.
         for holder in claimed.iter().take(2 * COPIES) {
-            if !holders.contains(&holder.store) && self.store_unless_restarted(*holder)?.is_some() {
+            if !holders.contains(&holder.store)
+                && let Some(store) = self.store_unless_restarted(*holder)?
+                && !(must_stay && store.leaving)
+            {
                 holders.push(holder.store);
             }
         }

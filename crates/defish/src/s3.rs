@@ -37,8 +37,8 @@ use uploads::upload_of;
 pub const REGION: &str = "us-east-1";
 
 /// What a client hears if the log does not count enough of the nodes that have taken its bytes.
-const TOO_FEW_HOLDERS: &str = "too few running nodes have the bytes, probably because nodes have just joined or restarted. Nothing was \
-    stored: try again. If this lasts, `defish status` says what to do";
+const TOO_FEW_HOLDERS: &str = "too few running nodes have the bytes, probably because nodes have just joined or restarted, or are \
+    leaving. Nothing was stored: try again. If this lasts, `defish status` says what to do";
 
 #[async_trait::async_trait]
 impl S3Route for Node {

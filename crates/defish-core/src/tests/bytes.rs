@@ -193,6 +193,7 @@ fn history() -> Vec<String> {
     failing_repairs(&mut log);
     taken_addresses(&mut log);
     long_texts(&mut log);
+    leaving_holders(&mut log);
     log.lines
 }
 
@@ -293,6 +294,26 @@ fn long_texts(log: &mut History) {
     for (ticket, version) in (tickets..).zip([1004, 1005]) {
         log.version = Some(version);
         log.order(ticket, Order::PutPart(put.clone()));
+    }
+}
+
+/// Store 4 leaves. From version 1006 on, it does not become a holder of a new part.
+fn leaving_holders(log: &mut History) {
+    let stores = records::all::<Store>(&log.state, records::STORE).unwrap();
+    let start = stores.iter().find(|it| it.1.id == 4).unwrap().1.start;
+    let (store, going) = (4, Going::Leaves.into());
+    log.order(0, Order::StoreGoes(StoreGoes { store, going }));
+    let tickets = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    for (ticket, (version, is_written)) in (tickets..).zip([(1005, true), (1006, false)]) {
+        log.version = Some(version);
+        let mut order = put("late", file(5000, None), vec![7]);
+        if let Order::PutFile(put) = &mut order {
+            put.holders[1] = Holder { store, start };
+        }
+        log.order(ticket, order);
+        let part = log.state.get(&records::numbered(records::PART, ticket));
+        assert_eq!(part.unwrap().is_some(), is_written, "{version}");
     }
 }
 

@@ -21,6 +21,8 @@ pub enum Rule {
     OwnAttempt,
     /// What a store answered before its latest start counts.
     StartsCount,
+    /// The copy of a new part counts also on a store that leaves.
+    NewHoldersStay,
     /// A report that comes late is obeyed.
     ReportsInOrder,
     /// A command runs again when its entry comes again.

@@ -211,6 +211,26 @@ fn a_start_ends_earlier_answers() {
 }
 
 #[test]
+fn a_slow_upload_does_not_count_on_stores_that_have_left_meanwhile() {
+    prove(Rule::NewHoldersStay, || {
+        let mut world = World::new(6, 7);
+        let (ticket, path) = (world.ticket(), world.path("cat"));
+        let holders = Vec::from_iter((0..3).filter_map(|at| world.write(at, ticket, 7)));
+        for holder in &holders {
+            let (store, going) = (holder.store, Going::Leaves.into());
+            world.order(0, Order::StoreGoes(StoreGoes { store, going }));
+        }
+        // The index has no part on these stores, so the operator hears that they can be stopped.
+        let reply = world.order(ticket, put_file(path, "", 7, holders));
+        (0..3).for_each(|at| world.crash(at));
+        if why(&reply) == Some(Why::TooFewHolders) {
+            world.put("cat", 7);
+        }
+        all_read(&world, "cat", 7)
+    });
+}
+
+#[test]
 fn an_old_disk_tells_what_it_lacks() {
     let mut world = World::new(4, 8);
     world.nodes[0].monday = world.nodes[0].disk.clone();

@@ -321,10 +321,16 @@ impl Replication {
         // Dropping the senders ends the streams. If too few are left, that happens in the middle of the part.
         let is_cut_short = self.senders.len() < self.needed;
         let asked = Vec::from_iter(self.senders.drain(..).map(|(store, _)| store));
+        // A store may have begun to leave during the upload. The index would not count it, so wait for the others.
+        let stores = self.node.index.stores().await.unwrap_or_default();
+        let is_leaving = |store| stores.iter().any(|it| it.id == store && it.leaving);
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
         while let Ok(Some(answer)) = timeout_at(deadline, self.answers.join_next()).await {
             match answer {
+                Ok(Ok(it)) if is_leaving(it.store) => {
+                    reasons.push("a node has begun to leave, so try again".to_owned())
+                }
                 Ok(Ok(holder)) => holders.push(holder),
                 Ok(Err(reason)) => reasons.push(format!("{reason:#}")),
                 Err(panicked) => reasons.push(panicked.to_string()),
@@ -345,6 +351,7 @@ impl Replication {
         }
         // If this node has ended the streams early, healthy stores report an incomplete part. That is not why the upload failed.
         reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
+        reasons.dedup();
         if reasons.is_empty() {
             reasons.push("the others have not answered in time".to_owned());
         }
