@@ -250,6 +250,12 @@ def races():
         add_checksum = functools.partial(one.copy_object, **lease, CopySource="one/lease", ChecksumAlgorithm="SHA1")
         seen = at_once(functools.partial(copy, Metadata={"who": "me"}), add_checksum)
         assert seen[0] != "ok" or one.head_object(**lease)["Metadata"] == {"who": "me"}, seen
+        # A repeated request to complete an upload does not fail because of the file that the first one has made.
+        etags = one.head_object(**lease)["ETag"] + ', "other"'
+        upload = {**lease, "UploadId": one.create_multipart_upload(**lease)["UploadId"]}
+        parts = [{"PartNumber": 1, "ETag": one.upload_part(**upload, PartNumber=1, Body=b"part")["ETag"]}]
+        ending = {**upload, "MultipartUpload": {"Parts": parts}, "IfMatch": etags}
+        assert at_once(*(functools.partial(it.complete_multipart_upload, **ending) for it in (one, other))) == ("ok", "ok")
 
 
 def listings():

@@ -252,6 +252,35 @@ fn a_node_leaves_when_others_have_its_files() {
 }
 
 #[test]
+fn three_nodes_stay_when_all_are_told_to_leave_at_once() {
+    let files = Files::started(4);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    // A node without copies may always leave.
+    for name in 0..20 {
+        files.says(1, &["put", &here, &format!("photos/{name}")]);
+    }
+    let leave = |node| {
+        files
+            .command(1, &["leave", node])
+            .stderr(std::process::Stdio::piped())
+            .spawn()
+            .unwrap()
+    };
+    let mut leaves = ["n1", "n2", "n3", "n4"].map(leave);
+    files.cluster.eventually("all commands end", SOON, |_| {
+        let mut codes = leaves.iter_mut().map(|it| it.try_wait().unwrap());
+        codes.all(|it| it.is_some()).then_some(())
+    });
+    for ended in leaves.map(|it| it.wait_with_output().unwrap()) {
+        let is_refused = String::from_utf8_lossy(&ended.stderr).contains("add a node first");
+        assert!(ended.status.success() || is_refused, "{ended:?}");
+    }
+    let stores = files::stores(&files.cluster).unwrap();
+    assert!(stores.iter().filter(|it| !it.leaving).count() >= 3);
+}
+
+#[test]
 fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     let files = Files::started(1);
     let here = files.file("it's a cat");

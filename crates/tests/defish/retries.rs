@@ -136,6 +136,26 @@ fn an_upload_in_parts_goes_on_when_answers_are_lost() {
 }
 
 #[test]
+fn a_local_file_that_changes_during_its_upload_brings_a_warning() {
+    let (files, here, _) = started();
+    let warns = |proxy: &str| {
+        let put = ["put", "--part-size", "5", &here, "photos/cat"];
+        let output = run(&files, proxy, &put, Stdio::null());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("has changed while")
+    };
+    assert!(!warns(&proxy(&files, |_| None)));
+    let local = here.clone();
+    let rewriting = proxy(&files, move |line| {
+        if line.contains("uploads") {
+            std::fs::write(&local, vec![7; 2 * LARGE]).unwrap();
+        }
+        None
+    });
+    assert!(warns(&rewriting));
+}
+
+#[test]
 fn a_broken_download_goes_on_unless_the_file_was_replaced() {
     let (files, here, bytes) = started();
     files.says(1, &["put", &here, "photos/cat"]);

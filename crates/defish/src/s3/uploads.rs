@@ -97,6 +97,8 @@ impl Node {
         };
         let (of, after, most) = (complete.of.clone(), 0, PARTS);
         let all_parts = Question::UploadParts(ListParts { of, after, most });
+        // The condition is judged first. If the upload is still open afterwards, the judged file was not made by an earlier attempt.
+        let condition = self.write_condition(request).await;
         // All that the answer needs is read before the command. If a later query failed, its error would say that nothing was changed.
         let mut file = match self.index.query(all_parts).await {
             // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
@@ -115,7 +117,7 @@ impl Node {
                 let checksum = whole_checksum(request, &file, &chosen)?;
                 complete.headers.extend(as_header(&checksum));
                 complete.condition = match Conditions::of(request).restrict_write() {
-                    true => self.write_condition(request).await?,
+                    true => condition?,
                     false => Condition::decode(kept).map_err(S3Error::internal_error)?,
                 };
                 file

@@ -32,10 +32,12 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
     let can_take_over = |it: &&StoreHealth| it.store != store && it.stays_and_answers();
+    let may_leave = |all: &[StoreHealth]| {
+        let is_empty = all.iter().all(|it| it.store != store || it.copies == 0);
+        found.is_leaving || is_empty || all.iter().filter(can_take_over).count() >= COPIES
+    };
     ensure!(
-        found.is_leaving
-            || held_copies == 0
-            || stores.iter().filter(can_take_over).count() >= COPIES,
+        may_leave(&stores),
         "{node} holds {}, and each file needs {COPIES} other stores: add a node first, or start those that are away. Nothing was \
          changed. Without {node}, each of its files has a copy less",
         copies(held_copies)
@@ -48,6 +50,18 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         ),
         other => other.into(),
     };
+    // Several commands may have passed the check at the same time, each for another node.
+    if !may_leave(&Health::query(index).await.map_err(still_leaving)?.stores) {
+        let undone = index.append(set_status(Going::Stays)).await;
+        ensure!(
+            undone.is_ok(),
+            "{node} may be leaving, although too few other nodes stay: run `defish leave {node} --undo`"
+        );
+        bail!(
+            "{node} stays, because each of its files needs {COPIES} other stores. Another node may have begun to leave at the same \
+             time: add a node first, or let only one leave"
+        );
+    }
     let mut told = BTreeSet::new();
     let mut tell_once = |warning: String| {
         if told.insert(warning.clone()) {

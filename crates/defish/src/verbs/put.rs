@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
@@ -30,6 +30,10 @@ const PIPE_PART_BYTES: u64 = 64 << 20;
 
 /// How long the node may take to drop the parts of an upload that has failed.
 const ABORT_DEADLINE: Duration = Duration::from_secs(15);
+
+/// This is only a warning, because people also send logs that grow.
+const FILE_CHANGED: &str = "the local file has changed while it was sent. Unless it has only grown, send it again: the stored file may \
+    mix old and new bytes";
 
 #[derive(Debug, clap::Args)]
 pub struct Put {
@@ -180,6 +184,8 @@ fn read_piece(file: &std::fs::File, from: u64, end: u64) -> Result<Vec<u8>> {
 /// The local file, which is read part by part.
 struct Source {
     file: File,
+    /// When the file was last changed before it was opened.
+    modified: SystemTime,
     part_bytes: u64,
     /// The bytes that are in no part yet. `None`: the system does not know the size, as with a pipe.
     left: Option<u64>,
@@ -214,6 +220,7 @@ impl Source {
         let wanted = part_mib.map_or(usual, |mib| mib << 20);
         Ok(Source {
             file,
+            modified: about.modified()?,
             part_bytes: wanted.max(size.div_ceil(PARTS.into())),
             left,
             part: 0..0,
@@ -254,7 +261,12 @@ impl Source {
             Some(_) => self.read_part(length).await?,
             None => self.piped.clone().into(),
         };
-        expect(StatusCode::OK, s3.upload(request, length, body).await?).await
+        let answer = expect(StatusCode::OK, s3.upload(request, length, body).await?).await?;
+        let modified = self.file.metadata().await.and_then(|it| it.modified());
+        if self.left == Some(0) && modified.is_ok_and(|it| it != self.modified) {
+            output::complain(FILE_CHANGED);
+        }
+        Ok(answer)
     }
 
     /// A body that reads the present part, of this `length`, from the file.

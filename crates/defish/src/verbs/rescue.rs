@@ -9,6 +9,7 @@ use std::iter::repeat;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use self::finding::{find_copies, find_files, store_in};
 use self::joining::{Parts, has_bytes_of, write};
@@ -173,12 +174,28 @@ fn rescue(parts: &Parts, places: impl Iterator<Item = PathBuf>) -> Result<PathBu
                     faults.is_empty(),
                     "{path} has what could be rescued: {faults}"
                 );
-                return Ok(fs::rename(unfinished, &place).map(|()| place)?);
+                if rename_if_free(&unfinished, &place)? {
+                    return Ok(place);
+                }
+                fs::remove_file(unfinished)?;
+                if has_bytes_of(&place, parts) {
+                    return Ok(place);
+                }
             }
             Err(error) => refusal = error,
         }
     }
     Err(refusal).context("it cannot be written")
+}
+
+/// Renames a file, unless the new name is taken, for example by another rescue that runs at the same time. Returns whether it has.
+fn rename_if_free(from: &Path, to: &Path) -> io::Result<bool> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        Ok(()) => Ok(true),
+        Err(_) if to.symlink_metadata().is_ok() => Ok(false),
+        // Some file systems, such as NFS, do not know that flag.
+        Err(_) => fs::rename(from, to).map(|()| true),
+    }
 }
 
 #[cfg(test)]
@@ -304,6 +321,23 @@ mod tests {
             run(&paths, &disks[0].path("out")).unwrap();
             assert_eq!(disks[0].read("b/dog"), "bark");
         }
+    }
+
+    #[test]
+    fn two_rescues_into_one_folder_keep_both_versions_of_a_file() {
+        let (disks, out) = ([Folder::new(), Folder::new()], Folder::new());
+        let texts = ["a", "b"].map(|it| it.repeat(16 << 20));
+        for (disk, text) in disks.iter().zip(&texts) {
+            disk.store("parts/1", "cat", text, Label::default());
+        }
+        std::thread::scope(|scope| {
+            for disk in &disks {
+                scope.spawn(|| run(&[disk.path("")], &out.path("out")).unwrap());
+            }
+        });
+        assert_eq!(out.names_in("b"), ["cat", "cat.1"]);
+        let rescued = [out.read("b/cat"), out.read("b/cat.1")];
+        assert!(texts.iter().all(|it| rescued.contains(it)));
     }
 
     #[test]
