@@ -132,7 +132,11 @@ impl Health {
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
         // The counts do not say whether the damaged copies are among the absent ones. A sum could count them twice.
         let mut copies_short = absent.values().sum::<u64>().max(index.damaged);
-        let mut warnings = firewall_warnings(&trusted_reports, &store_rows);
+        let mut warnings = Vec::new();
+        // After a recovery or a restore, nobody calls the stores that have not started in the new cluster.
+        if stores.iter().filter(|it| it.start >= index.first).count() > 1 {
+            warnings = firewall_warnings(&trusted_reports, &store_rows);
+        }
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
@@ -522,6 +526,9 @@ mod tests {
         let health = Health::at(0, &index, &stores);
         let away = Vec::from_iter(health.stores.iter().map(|it| it.is_away));
         assert_eq!(away, [false, true, true, true, false]);
+        stores[0].missing.push(5);
+        let look = Health::at(0, &index, &stores).look.concat();
+        assert!(!look.contains("open port"), "{look}");
     }
 
     #[test]
