@@ -83,7 +83,7 @@ pub const DISCOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Nodes that are asked in one round.
 pub const MAX_DISCOVERED: usize = 32;
 
-/// Addresses that are asked in one search for another cluster.
+/// Addresses that are asked in one round of a search for another cluster.
 pub const MAX_LOOKED_AT: usize = 128;
 
 /// The first pause between two such searches (rule: to whom a cluster gives way).

@@ -216,6 +216,24 @@ fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
     }
 }
 
+#[test]
+fn the_addresses_of_many_former_nodes_do_not_hide_the_present_ones() {
+    let mut cluster = written(3);
+    cluster.kill(1);
+    // Only gossip tells this node where the others are.
+    let own = cluster.node(1).ip.to_string();
+    cluster.set_for(1, "LEEKY_INTRODUCERS", &own);
+    let raft = folder(&cluster, 1, "raft");
+    std::fs::remove_dir_all(&raft).unwrap();
+    std::fs::create_dir(&raft).unwrap();
+    let former = |id| format!(r#"{{"node_id": "{id}", "address": "{own}:1", "name": ""}}"#);
+    let book = Vec::from_iter((1..100).map(former)).join(",");
+    std::fs::write(raft.join("addresses"), format!("[{book}]")).unwrap();
+    cluster.start(1);
+    let ended = cluster.exited(1, Process::Raft, SOON);
+    assert_eq!(ended.code(), Some(START_AGAIN));
+}
+
 /// Node 3 sleeps while 1 and 2 acknowledge a write. Node 1 dies, and 2 has lost it: 2 and 3 are no majority.
 #[test]
 fn a_node_without_its_memory_is_no_part_of_a_majority() {

@@ -280,6 +280,9 @@ impl Subscriber {
             }
             new_view.nodes.insert(id, member);
         }
+        let nodes = new_view.nodes.keys().copied();
+        let alive = nodes.filter(|node| new_view.health(*node) == "alive");
+        self.shared.addresses.set_alive(alive.collect());
         self.view.send_if_modified(|view| {
             let changed = **view != new_view;
             if changed {

@@ -105,14 +105,18 @@ async fn search(
     let mut to_ask: Vec<SocketAddr> = suspects.into_iter().collect();
     if ask_all {
         to_ask.extend(introducers(shared).await);
-        let known = shared.addresses.nodes().into_iter();
-        to_ask.extend(known.filter_map(|node| Some(shared.addresses.get(node)?.address)));
+        // Members come first, because there may be more former nodes than one search asks.
+        let (mut known, members) = (shared.addresses.nodes(), shared.core().latest);
+        known.sort_by_key(|node| !members.contains(*node));
+        let address_of = |node| Some(shared.addresses.get(node)?.address);
+        to_ask.extend(known.into_iter().filter_map(address_of));
     }
     // Two rounds. In the first, members of `ours` may report IP addresses at which they have heard other clusters (`strangers`). The
     // second round asks those addresses. Without `ask_all` it is empty: the caller wants only the suspects asked.
     for _ in 0..2 {
-        // Ask each address once, and limit the total. The chunks limit how many calls run at the same time.
-        to_ask.retain(|address| asked.len() < MAX_LOOKED_AT && asked.insert(*address));
+        // Ask each address once, and limit each round. The chunks limit how many calls run at the same time.
+        let limit = asked.len() + MAX_LOOKED_AT;
+        to_ask.retain(|address| asked.len() < limit && asked.insert(*address));
         let mut heard_by_members = Vec::new();
         for chunk in to_ask.chunks(MAX_DISCOVERED) {
             let answers = chunk.iter().map(|address| async {

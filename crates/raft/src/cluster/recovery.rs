@@ -146,7 +146,7 @@ fn addresses(shared: &DaemonState) -> Vec<SocketAddr> {
     members.sort_by_key(|node| !latest.is_voter(*node));
     let others = members.into_iter().filter(|node| *node != shared.id);
     let addresses = others.flat_map(|node| shared.addresses.all_of(node));
-    addresses.take(MAX_DISCOVERED).collect()
+    addresses.collect()
 }
 
 /// Whether another member says that a majority of this node's cluster follows a leader. If they have just lost their
@@ -156,7 +156,7 @@ async fn others_are_led(shared: &DaemonState) -> bool {
     loop {
         // A silent node makes a round long. The last one must begin when the time is over, or it would miss a late leader.
         let is_last = Instant::now() >= until;
-        let asked = addresses(shared).into_iter();
+        let asked = addresses(shared).into_iter().take(MAX_DISCOVERED);
         let asked = asked.map(|address| discover_at(shared, address));
         let answers = futures_util::future::join_all(asked).await;
         let mut answers = answers.into_iter().flatten();
@@ -178,6 +178,7 @@ async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, DiskReport)
         let named = timeout(SUCCESSOR_DEADLINE, introducers(shared)).await;
         successors_at(shared, named.unwrap_or_default()).await
     };
+    // All members are asked, because any single learner may be the only node of the new cluster.
     let (known, named) = tokio::join!(successors_at(shared, addresses(shared)), named);
     let all = known.into_iter().chain(named);
     all.min_by_key(|(_, other)| is_withdrawn(shared, other))
@@ -577,4 +578,39 @@ pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
         }
         shared.end(Ending::Retired(RETIRED.to_owned()));
     });
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use raft_core::Configuration;
+
+    use super::*;
+    use crate::shared::{addresses::Address, tests::new_node};
+
+    #[tokio::test]
+    async fn every_member_of_a_large_cluster_is_asked_for_a_successor() {
+        let (shared, last) = (new_node(), 2 * MAX_DISCOVERED as u128);
+        let members = Configuration {
+            voters: (1..=5).map(NodeId).collect(),
+            learners: (6..=last).map(NodeId).collect(),
+            ..Configuration::default()
+        };
+        let listen = |node| {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+            listener.set_nonblocking(true).unwrap();
+            let (address, name) = (listener.local_addr().unwrap(), String::new());
+            let address = Address { address, name };
+            shared.addresses.learn(NodeId(node), address, &members);
+            listener
+        };
+        let listeners = Vec::from_iter((2..=last).map(listen));
+        shared.core.send_modify(|core| core.latest = members.into());
+        shared.cluster.send_replace(Some(ClusterId(7)));
+        assert!(find_successor(&shared).await.is_none());
+        let asked = listeners.iter().filter(|it| it.accept().is_ok());
+        assert_eq!(asked.count(), listeners.len());
+    }
 }

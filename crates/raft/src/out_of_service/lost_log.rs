@@ -174,12 +174,12 @@ impl Waiting<'_> {
         let shared = &self.service.shared;
         let others = shared.addresses.nodes().into_iter();
         let others = others.filter(|node| *node != shared.id);
-        let known = others.map(|node| shared.addresses.all_of(node));
-        let named = introducers(shared).await.into_iter();
-        let addresses = known.chain(named.map(|address| vec![address]));
-        let asked = addresses
+        let known = others
             .take(MAX_DISCOVERED)
-            .map(|addresses| async move { is_led(shared, &addresses).await });
+            .map(|node| shared.addresses.all_of(node));
+        let named = introducers(shared).await.into_iter().take(MAX_DISCOVERED);
+        let addresses = known.chain(named.map(|address| vec![address]));
+        let asked = addresses.map(|addresses| async move { is_led(shared, &addresses).await });
         let answers = futures_util::future::join_all(asked).await;
         // An introducer may be asked twice, and counts once.
         let by_node: BTreeMap<NodeId, Answer> = answers.into_iter().flatten().collect();

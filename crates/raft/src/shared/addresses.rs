@@ -3,7 +3,7 @@
 //! The addresses come from gossip. If a node connects from another address, it may have moved, so that address is
 //! tried, too. It may also be the address of a gateway, behind which nobody reaches the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -48,6 +48,8 @@ pub struct AddressBook {
     /// None: the addresses are not saved.
     path: Option<PathBuf>,
     by_node: Mutex<BTreeMap<NodeId, Known>>,
+    /// The nodes that gossip has last shown as alive.
+    alive: Mutex<BTreeSet<NodeId>>,
     /// The address of this node, if `member` has reported it.
     own_ip: Mutex<Option<IpAddr>>,
 }
@@ -65,6 +67,7 @@ impl AddressBook {
         AddressBook {
             path: Some(path.to_owned()),
             by_node: Mutex::new(lines.into_iter().take(MAX_PEERS).filter_map(read).collect()),
+            alive: Mutex::default(),
             own_ip: Mutex::default(),
         }
     }
@@ -99,8 +102,16 @@ impl AddressBook {
         std::iter::once(gossiped).chain(seen).collect()
     }
 
+    /// All nodes, with those that are alive first: the book also keeps former nodes, and many callers ask only the first few.
     pub fn nodes(&self) -> Vec<NodeId> {
-        locked(&self.by_node).keys().copied().collect()
+        let mut nodes = Vec::from_iter(locked(&self.by_node).keys().copied());
+        let alive = locked(&self.alive);
+        nodes.sort_by_key(|node| !alive.contains(node));
+        nodes
+    }
+
+    pub fn set_alive(&self, nodes: BTreeSet<NodeId>) {
+        *locked(&self.alive) = nodes;
     }
 
     /// Stores the address that gossip reports for `node`. Returns whether the caller should save the address book to the disk.
