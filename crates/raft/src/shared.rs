@@ -586,8 +586,7 @@ impl DaemonState {
     }
 
     /// Raises the alarm `name` with the text `sentence`, or clears it (`None`). An alarm is a warning that operators see in `status`.
-    /// With `until` it expires at that time. Only changes are logged, so callers may repeat the call. While [`MAX_ALARMS`] alarms are
-    /// raised, new or changed texts are dropped.
+    /// With `until` it expires at that time. Only changes are logged, so callers may repeat the call.
     fn set_alarm(&self, name: Cow<'static, str>, sentence: Option<String>, until: Option<Instant>) {
         let (mut alarms, own_name) = (locked(&self.alarms), &self.config.name);
         // Drop the expired alarms.
@@ -601,10 +600,10 @@ impl DaemonState {
         };
         // The alarm is new, or its text has changed.
         if alarms.get(&name).map(|alarm| &alarm.sentence) != Some(&sentence) {
-            if alarms.len() >= MAX_ALARMS {
-                return;
-            }
             if !alarms.contains_key(&name) {
+                if matches!(name, Cow::Owned(_)) && alarms.len() >= MAX_ALARMS {
+                    return;
+                }
                 self.report(format!("Alarm of {own_name}: {sentence}"));
             }
             tracing::warn!(alarm = &*name, "{sentence}");
@@ -697,7 +696,8 @@ impl DaemonState {
     }
 }
 
-/// Alarms that are kept at the same time.
+/// While so many alarms are raised, new ones with computed names, such as one for each peer, are dropped. Those with fixed names are few,
+/// and are always kept.
 const MAX_ALARMS: usize = 64;
 
 /// An error for a client: its kind, and a sentence for people.
@@ -749,5 +749,18 @@ pub mod tests {
         shared.core.send_modify(|core| core.latest = latest.into());
         assert!(!shared.is_outside(NodeId(1)));
         assert!(shared.is_outside(NodeId(2)));
+    }
+
+    #[test]
+    fn alarms_about_many_peers_leave_room_for_those_of_this_node() {
+        let shared = new_node();
+        for peer in 0..2 * MAX_ALARMS {
+            shared.alarm(format!("peer {peer}"), Some("old".into()));
+        }
+        shared.alarm(ROOM_ALARM, Some("full".into()));
+        shared.alarm("peer 0".to_owned(), Some("new".into()));
+        assert!(shared.has_alarm(ROOM_ALARM));
+        assert!(shared.alarms().contains(&"new".to_owned()));
+        assert_eq!(locked(&shared.alarms).len(), MAX_ALARMS + 1);
     }
 }
