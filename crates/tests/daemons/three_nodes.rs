@@ -84,6 +84,28 @@ fn no_write_fails_while_leadership_is_handed_over() {
 }
 
 #[test]
+fn a_hand_over_fails_if_a_node_other_than_the_named_one_takes_over() {
+    let mut cluster = Cluster::started(3, 3);
+    let leader = cluster.wait_for_voters(3, SOON);
+    let (dead, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let [to_dead, to_other] = [dead, other].map(|node| wire::raft::TransferLeadershipRequest {
+        to: cluster.status(node).unwrap().node.unwrap().node_id,
+        ..Default::default()
+    });
+    cluster.kill(dead);
+    let mut client = cluster.client(leader);
+    let first = cluster.spawn(async move { client.transfer_leadership(to_dead).await });
+    cluster.eventually("the first order has arrived", SOON, |it| {
+        it.log(leader, Process::Raft).find("orders: transfer")
+    });
+    cluster.eventually("the second order is carried out", 3 * SOON, |it| {
+        it.block_on(it.client(leader).transfer_leadership(to_other.clone()))
+            .ok()
+    });
+    cluster.block_on(first).unwrap().unwrap_err();
+}
+
+#[test]
 fn sigterm_hands_leadership_over_before_the_daemon_ends() {
     let mut cluster = Cluster::started(3, 3);
     let leader = cluster.wait_for_voters(3, SOON);

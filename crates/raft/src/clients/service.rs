@@ -479,13 +479,26 @@ impl ClientService {
         )
     }
 
-    async fn wait_for_other_leader(&self, deadline: Instant) -> Result<(), Status> {
+    /// Waits until another node leads. It is an error if that is not the `wanted` one.
+    async fn wait_for_other_leader(
+        &self,
+        wanted: Option<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         let mut core = self.shared.core.subscribe();
         let us = self.shared.id;
         let other = core.wait_for(|now| now.leader.is_some_and(|leader| leader != us));
-        match timeout_at(deadline, other).await {
-            Ok(Ok(_)) => Ok(()),
-            _ => self.refuse(
+        let leader = timeout_at(deadline, other)
+            .await
+            .ok()
+            .and_then(|now| now.ok()?.leader);
+        match leader {
+            Some(_) if wanted.is_none() || wanted == leader => Ok(()),
+            Some(_) => self.refuse(
+                ErrorKind::OutcomeUnknown,
+                "a node other than the named one has taken over: raft-client status shows who leads now",
+            ),
+            None => self.refuse(
                 ErrorKind::OutcomeUnknown,
                 "leadership was not taken over in time, and may yet be: raft-client status shows who leads",
             ),
@@ -708,7 +721,7 @@ impl ClientService {
     }
 
     /// Has the leader hand its leadership over to the voter `request.to`, or to any other one if that is empty. `forward` sends the
-    /// request if another node leads. Answers when another node has taken over, or at once if `to` leads already.
+    /// request if another node leads. Succeeds when the wanted node has taken over, or at once if `to` leads already.
     async fn transfer(
         &self,
         role: Role,
@@ -739,7 +752,7 @@ impl ClientService {
         self.at_leader(&admitted, &request, if_broken, forward, || async {
             if to != Some(self.shared.id) {
                 self.shared.send_to_core(Input::Transfer { to }).await;
-                self.wait_for_other_leader(deadline).await?;
+                self.wait_for_other_leader(to, deadline).await?;
             }
             let leader = self.shared.leader_reference();
             Ok(Response::new(pb::TransferLeadershipReply { leader }))
@@ -791,7 +804,8 @@ impl ClientService {
                         "Its disk has the key of the whole cluster. If it was stolen, stop all nodes, and give them a new \
                          key: see"
                     }
-                    false => "If it was stolen, see",
+                    // A stolen voter soon loses its vote to a spare.
+                    false => "If it has ever voted, its disk has the cluster's key. If it was stolen, see",
                 };
                 sentence += &format!(". {advice} raft-client secure new-gossip-key --help");
             }
