@@ -216,7 +216,12 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     troubles.extend(cluster.duplicate_names());
     // Also those of other clusters: after a recovery, the alarm of an old node says what to do with it.
     troubles.extend(answers.iter().flat_map(|answer| alarms_of(answer)));
-    health_from(troubles, voters, cluster.living(), missing_learners)
+    let mut health = health_from(troubles, voters, cluster.living(), missing_learners);
+    // While the voters change, both the old and the new ones need a majority, and the answer does not say who is in which set.
+    if view.joint {
+        health.may_be_lost = 0;
+    }
+    health
 }
 
 /// Builds the health summary of a cluster from its problems (`troubles`). The worst problem decides the state and is listed
@@ -311,7 +316,7 @@ impl<'a> ClusterView<'a> {
         let idle = self.voters().filter(|it| it.is_idle && it.lives);
         let names = listed(idle.map(|it| display_name(it.node)).collect());
         let what = format!("no write can count on {names}, which stores no new entries");
-        let advice = "look at its alarms and its log. Until it stores them, restart no other node";
+        let advice = "look at its alarms and its log, and at those of the leader. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 
@@ -714,6 +719,12 @@ mod tests {
                 |_| {},
                 State::Ok,
                 &["OK: 1 of 1 voters live, none more may be lost."],
+            ),
+            (
+                3,
+                |all| all[0].joint = true,
+                State::Ok,
+                &["OK: 3 of 3 voters live, none more may be lost."],
             ),
             (
                 3,
