@@ -132,7 +132,7 @@ pub fn place(file: &Path, data: &Path) -> Result<SnapshotInfo, RestoreError> {
     refuse_used_directory(data)?;
     RealDisk::open(data)?; // Creates the directory.
     // Lock the Raft daemon's folder, if it exists, until the copy has its final name. A daemon that started earlier would not
-    // see the copy.
+    // see the copy. Without that folder no lock is needed: a daemon refuses to start beside an unfinished copy.
     let raft = data.join(RAFT_FOLDER);
     let _lock = match raft.is_dir() {
         true => Some(DirectoryLock::acquire(&raft)?),
