@@ -404,11 +404,39 @@ impl Survivors {
                 text += "  The log above is an old one: the node has had a new id since. If a volume is not mounted, mount it first\n";
             }
         }
+        (text + &self.remarks()).trim_end().to_owned()
+    }
+
+    /// The end of the [table](Self::table): a line for each member that was not found, and one if a recovery has finished.
+    pub fn remarks(&self) -> String {
+        let mut text = String::new();
         for node in self.unseen() {
             let (name, address, reason) = (node.name, node.address, node.reason);
             let _ = writeln!(text, "  {name} at {address} is not seen: {reason}");
         }
-        text.trim_end().to_owned()
+        // Without a majority, or with promises, the person means a later recovery.
+        let has_majority = may_begin(self.source, &self.survivors()) == Err(Objection::Majority);
+        let predecessors = &self.source().survivor.configuration.predecessors;
+        if !predecessors.is_empty() && has_majority && self.promised().next().is_none() {
+            text += "  This cluster comes from a finished recovery. That one need not be repeated, and cannot be withdrawn here\n";
+        }
+        text
+    }
+
+    /// Asks all nodes again, and repeats the [check](Self::check). Call it after a wait for a person: a node that has started meanwhile
+    /// may have a better log, or complete a majority.
+    ///
+    /// # Errors
+    /// Those of the check, and [`ClientError::NoRecovery`] if the nodes or the source have changed.
+    pub async fn look_again(self, client: &Client) -> Result<Survivors, ClientError> {
+        let now = client.survivors(self.stopped).await?;
+        now.check()?;
+        let is_same_source = now.source == self.source && now.cluster_id == self.cluster_id;
+        if !is_same_source || !now.logs.keys().eq(self.logs.keys()) {
+            let sentence = "a node has come or gone since the list above, or another one has the best log. Nothing was changed: run this again";
+            return Err(ClientError::NoRecovery(sentence.to_owned()));
+        }
+        Ok(now)
     }
 
     /// The warning that the operator reads before a disaster recovery, which starts a new cluster from the log of one node (the

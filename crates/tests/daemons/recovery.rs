@@ -1,7 +1,8 @@
 //! Most machines are gone for good, and a new cluster begins with what is left (rules: recovery).
 
 use std::fs;
-use std::process::Output;
+use std::io::Write as _;
+use std::process::{Command, Output, Stdio};
 
 use raft_core::NodeId;
 use raft_disk::retired;
@@ -199,6 +200,46 @@ fn a_stopped_node_begins_a_new_cluster_with_its_directory() {
     }
     cluster.wait_for_voters(3, SOON * 2);
     assert_eq!(cluster.query(3, "GET last", false).unwrap().data, "one");
+}
+
+#[test]
+fn nodes_that_return_while_the_person_is_asked_stop_the_recovery() {
+    let mut cluster = Cluster::new(3);
+    lose_majority(&mut cluster);
+    cluster.kill(1);
+    let said = cluster.folder().join("said");
+    let mut command = Command::new(tests::program("raft-client"));
+    command.args(["--endpoints", &cluster.endpoints(), "recover", "--data"]);
+    command.arg(cluster.data(1)).stdin(Stdio::piped());
+    command.stderr(fs::File::create(&said).unwrap());
+    let mut asking = command.spawn().unwrap();
+    let said = || fs::read_to_string(&said).unwrap();
+    cluster.eventually("it asks", SOON, |_| said().find("Write yes"));
+    cluster.start(2);
+    cluster.start(3);
+    cluster.wait_for_leader(&[2, 3], None, SOON);
+    asking.stdin.take().unwrap().write_all(b"yes\n").unwrap();
+    let code = asking.wait().unwrap().code();
+    assert_eq!(code, Some(NO_RECOVERY), "{}", said());
+    assert!(!cluster.data(1).join("recovery").exists());
+}
+
+#[test]
+fn a_withdrawal_and_a_second_recovery_say_why_they_do_nothing() {
+    let mut cluster = Cluster::new(3);
+    lose_majority(&mut cluster);
+    let said = |it: &Cluster, flag| String::from_utf8(recover(it, 1, &[flag]).stderr).unwrap();
+    let before = said(&cluster, "--withdraw");
+    assert_eq!(before.matches("is not seen").count(), 2, "{before}");
+    assert!(!before.contains("finished recovery"), "{before}");
+    cluster.eventually("it recovers", SOON, |it| {
+        recover(it, 1, &["--yes"]).status.success().then_some(())
+    });
+    start_again(&mut cluster, 1);
+    for flag in ["--withdraw", "--yes"] {
+        let after = said(&cluster, flag);
+        assert!(after.contains("finished recovery"), "{after}");
+    }
 }
 
 /// The node has given up its id, and what it had lies beside its new folders.

@@ -70,6 +70,10 @@ impl Recover {
         let stopped = stopped.map_err(|error| ClientError::NoRecovery(error.to_string()))?;
         let mut survivors = client.survivors(stopped).await?;
         if self.withdraw {
+            let remarks = survivors.remarks();
+            if !remarks.is_empty() {
+                print_to_stderr(&format!("What this cannot reach:\n{}", remarks.trim_end()));
+            }
             // Here `--yes` confirms that the missing nodes are switched off permanently.
             let names = survivors.withdraw(self.yes).await?;
             let sentence = match names.is_empty() {
@@ -84,6 +88,7 @@ impl Recover {
         print_to_stderr(&survivors.loss());
         if !self.yes {
             confirm()?;
+            survivors = survivors.look_again(client).await?;
         }
         survivors.promise().await?;
         let began = survivors.begin(client.deadline()).await?;
