@@ -673,6 +673,12 @@ impl Client {
             && !matches!(last, CallFailure::Connect(_))
         {
             cause.push_str(&format!("; then {last_address}: {}", last.reason()));
+        } else if let Some((_, earlier @ CallFailure::Refused(refusal))) = &ended
+            && refusal.kind == ErrorKind::OutcomeUnknown
+            && matches!(failure, CallFailure::Silent)
+        {
+            // The last attempt was too short for the node to say its reason again.
+            cause.push_str(&format!("; before that: {}", earlier.reason()));
         }
         ClientError::OutcomeUnknown(cause)
     }

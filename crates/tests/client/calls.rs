@@ -474,6 +474,17 @@ async fn a_transfer_to_anyone_is_not_repeated_and_one_by_name_is() {
     assert_eq!(node.node.transfers.lock().unwrap().len(), 3);
 }
 
+#[tokio::test]
+async fn a_last_attempt_without_an_answer_does_not_hide_the_reason_of_the_node() {
+    let node = Fake::start().await;
+    node.will_refuse(ErrorKind::OutcomeUnknown, "bert is behind");
+    node.will(Step::Hang);
+    let to = Some(Bytes::from_static(&[7; 16]));
+    let failed = client(&[&node], 3000).transfer_leadership(to).await;
+    let said = failed.unwrap_err().to_string();
+    assert!(said.contains("before that: bert is behind"), "{said}");
+}
+
 /// Rule: numbers of one cluster. The node that answers first may belong to the wrong cluster. So neither node
 /// receives a request.
 #[tokio::test]
