@@ -105,6 +105,43 @@ fn a_hand_over_fails_if_a_node_other_than_the_named_one_takes_over() {
     cluster.block_on(first).unwrap().unwrap_err();
 }
 
+/// A leader takes no writes during a hand-over, so it must not begin one that cannot succeed.
+#[test]
+fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
+    for lacks_entries in [true, false] {
+        let mut cluster = Cluster::new(3);
+        cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "600000");
+        cluster.set("LEEKY_ELECT_TIMEOUT_MIN", "4000");
+        cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "5000");
+        let mut cluster = cluster.running(3);
+        let leader = cluster.wait_for_voters(3, SOON);
+        let (dead, index) = (
+            leader % 3 + 1,
+            cluster.put(leader, "PUT a b").unwrap().index,
+        );
+        cluster.wait_for_applied(&[1, 2, 3], index, SOON);
+        cluster.kill(dead);
+        if lacks_entries {
+            cluster.put(leader, "PUT c d").unwrap();
+        } else {
+            cluster.eventually("the leader misses the node", SOON, |it| {
+                let mut nodes = it.status(leader)?.nodes.into_iter();
+                nodes.find(|node| node.contact_ms_ago > 4000)
+            });
+        }
+        let (name, before) = (format!("n{dead}"), cluster.log(leader, Process::Raft).len());
+        let failed = cluster.raft_client(&["transfer", &name]);
+        assert_eq!(failed.status.code(), Some(9), "{failed:?}");
+        let log = &cluster.log(leader, Process::Raft)[before..];
+        assert!(
+            !log.contains(&format!("handing leadership to {name}")),
+            "{log}"
+        );
+        let said = String::from_utf8_lossy(&failed.stderr);
+        assert!(said.contains("did not start a hand-over"), "{said}");
+    }
+}
+
 #[test]
 fn sigterm_hands_leadership_over_before_the_daemon_ends() {
     let mut cluster = Cluster::started(3, 3);

@@ -479,6 +479,35 @@ impl ClientService {
         )
     }
 
+    /// Waits until `successor` answers this leader, and has all committed entries or is catching up. A leader takes no writes during
+    /// a hand-over. So one to a node that is dead, or whose disk is full, would only stop the cluster, at each retry of the client.
+    async fn wait_for_successor(&self, successor: NodeId, deadline: Instant) -> Result<(), Status> {
+        // The other half of the time is for the hand-over.
+        let give_up_at = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let silence_max = self.shared.config.elect_timeout_min;
+        let mut needed = self.shared.core().commit;
+        while Instant::now() < give_up_at {
+            if let Some(core) = self.shared.inspect_core().await {
+                // A node that leads no more has no peers. The caller then finds out who leads.
+                let Some(peer) = core.peers.get(&successor) else {
+                    return Ok(());
+                };
+                if peer.match_index >= needed && core.now.since(peer.last_contact) < silence_max {
+                    return Ok(());
+                }
+                // One more entry shows that it is catching up.
+                needed = needed.min(peer.match_index + 1);
+            }
+            tokio::time::sleep(FORWARD_RETRY).await;
+        }
+        let sentence = format!(
+            "{} does not answer, or its log is behind, so this attempt did not start a hand-over. Try again later, or name another voter",
+            self.shared.name_of(successor)
+        );
+        // Every hand-over that does not succeed in time has this kind, after which clients try again.
+        self.refuse(ErrorKind::OutcomeUnknown, &sentence)
+    }
+
     /// Waits until another node leads. It is an error if that is not the `wanted` one.
     async fn wait_for_other_leader(
         &self,
@@ -751,6 +780,9 @@ impl ClientService {
             |mut raft: Calls, request| async move { raft.transfer_leadership(request).await };
         self.at_leader(&admitted, &request, if_broken, forward, || async {
             if to != Some(self.shared.id) {
+                if let Some(successor) = to {
+                    self.wait_for_successor(successor, deadline).await?;
+                }
                 self.shared.send_to_core(Input::Transfer { to }).await;
                 self.wait_for_other_leader(to, deadline).await?;
             }

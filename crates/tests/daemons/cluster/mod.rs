@@ -129,7 +129,8 @@ impl Cluster {
         cluster.running(3)
     }
 
-    fn running(mut self, voters: usize) -> Cluster {
+    /// Starts all nodes, and waits until so many vote.
+    pub fn running(mut self, voters: usize) -> Cluster {
         self.start_all();
         self.wait_for_voters(voters, Duration::from_secs(30));
         self.wait_until_idle(Duration::from_secs(30));
