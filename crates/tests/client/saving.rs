@@ -284,4 +284,8 @@ async fn a_saved_file_is_shown_or_its_damage_is() {
     let ran = run("nobody.invalid", &["snapshot", "inspect", path]).await;
     assert_eq!(ran.code, 17, "{}", ran.stderr);
     ran.assert_says(path);
+    // Like a pipe, a device has no size. That says nothing about the snapshot.
+    let ran = run("nobody.invalid", &["snapshot", "inspect", "/dev/zero"]).await;
+    assert_eq!(ran.code, 17, "{}", ran.stderr);
+    ran.assert_says("not a regular file");
 }

@@ -56,6 +56,14 @@ impl SnapshotReader {
     /// # Errors
     /// [`SnapshotError::Damaged`] by what its head and its end say, or the disk refused.
     pub fn of_file(path: &Path) -> Result<SnapshotReader, SnapshotError> {
+        // A pipe has the size 0, so a good snapshot would count as cut off.
+        if path
+            .metadata()
+            .is_ok_and(|it| !it.is_file() && !it.is_dir())
+        {
+            let why = "it is not a regular file. If the snapshot comes through a pipe, write it to a file first";
+            return Err(DiskError::at("read", path)(io::Error::other(why)).into());
+        }
         SnapshotReader::on(&RealDisk::read_only(parent_of(path)), name_of(path)?)
     }
 }
