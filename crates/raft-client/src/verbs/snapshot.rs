@@ -138,8 +138,10 @@ impl Save {
 
 /// Begins a file that only its owner may read: it will have everything that the cluster knows.
 fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
+    let name = file.to_string_lossy();
+    let is_missing_folder = (name.ends_with('/') || name.ends_with("/.")) && !file.exists();
     // The snapshot would take the name of a device or a pipe, whose reader would get nothing.
-    if force && is_special_file(file) {
+    if is_missing_folder || (force && is_special_file(file)) {
         let why = "is not a regular file. Nothing was written: name a file";
         return Err(ClientError::Io(format!("{} {why}", file.display())));
     }
@@ -331,6 +333,10 @@ mod tests {
             let refused = begin_private(&path(name), true).unwrap_err().to_string();
             assert!(refused.contains("not a regular file"), "{refused}");
         }
+        std::fs::write(path("missing.part"), "mine").unwrap();
+        begin_private(&path("missing/"), false).unwrap_err();
+        begin_private(&path("missing/."), false).unwrap_err();
+        assert_eq!(std::fs::read(path("missing.part")).unwrap(), b"mine");
         symlink("file", path("latest")).unwrap();
         begin_private(&path("latest"), true).unwrap();
     }
