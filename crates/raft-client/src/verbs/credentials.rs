@@ -172,8 +172,12 @@ impl Create {
             }
             Ok(_) => {}
             Err(error) => {
+                let has_not = match error {
+                    ClientError::OutcomeUnknown(_) => "may not have",
+                    _ => "has not",
+                };
                 let sentence = format!(
-                    "The cluster has not put the credential on its list. It is good all the same, unless this name was revoked, \
+                    "The cluster {has_not} put the credential on its list. It is good all the same, unless this name was revoked, \
                      but `raft-client status` will not say when it ends soon. {error}\n"
                 );
                 output.stderr = sentence.into_bytes();

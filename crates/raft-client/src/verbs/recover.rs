@@ -72,7 +72,8 @@ impl Recover {
         if self.withdraw {
             let remarks = survivors.remarks();
             if !remarks.is_empty() {
-                print_to_stderr(&format!("What this cannot reach:\n{}", remarks.trim_end()));
+                print_to_stderr("A recovery cannot be withdrawn in these places:");
+                print_to_stderr(remarks.trim_end());
             }
             // Here `--yes` confirms that the missing nodes are switched off permanently.
             let names = survivors.withdraw(self.yes).await?;
