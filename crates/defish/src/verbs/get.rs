@@ -87,19 +87,36 @@ fn remove_at_signal(file: PathBuf) -> io::Result<()> {
 /// Writes a download to the new file `unfinished`, which then gets the name, owner and permissions of `local`.
 async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Result<()> {
     let old = local.metadata().ok();
-    let mode = old.as_ref().map_or(0o666, |it| it.mode() & 0o777);
+    let mode = old
+        .as_ref()
+        .map_or(0o666, |it| mode_for_other_group(it.mode()));
     let mut options = File::options();
     options.write(true).create_new(true).mode(mode);
     let mut file = options.open(unfinished).await?;
     if let Some(old) = old {
-        // The umask may have taken permissions away. Only root can give a file to another user, and some disks have no users.
+        let (group, old_mode) = (old.gid(), old.mode() & 0o777);
+        // Only root can give a file to any user or group, and some disks have no users.
+        let _ = fchown(&file, None, Some(group));
+        let keeps_group = file.metadata().await?.gid() == group;
+        let mode = if keeps_group { old_mode } else { mode };
+        if mode != old_mode {
+            output::complain(format_args!(
+                "{local:?} cannot keep its group {group}, so it gets the mode {mode:o} instead of {old_mode:o}"
+            ));
+        }
+        // The umask may have taken permissions away.
         let _ = file.set_permissions(Permissions::from_mode(mode)).await;
-        let _ = fchown(&file, None, Some(old.gid()));
         let _ = fchown(&file, Some(old.uid()), None);
     }
     write(download, &mut file).await?;
     file.sync_all().await?;
     Ok(std::fs::rename(unfinished, local)?)
+}
+
+/// The permissions of a file whose group changes: the new group gets no more than everybody had.
+fn mode_for_other_group(mode: u32) -> u32 {
+    let everybody = mode & 0o007;
+    mode & (0o707 | (everybody << 3))
 }
 
 /// What to compute from the bytes of a download, and what must come out. `None`: the file has come in parts, and has no checksum of
@@ -198,5 +215,11 @@ mod tests {
             assert_eq!(found, is_right, "{value}");
         }
         Ok(())
+    }
+
+    #[test]
+    fn another_group_gains_no_access() {
+        let modes = [0o640, 0o664, 0o604, 0o4755].map(mode_for_other_group);
+        assert_eq!(modes, [0o600, 0o644, 0o604, 0o755]);
     }
 }
