@@ -354,6 +354,19 @@ fn no_key_is_made_for_a_bucket_without_a_name() {
 }
 
 #[test]
+fn a_key_that_cannot_be_printed_is_named_in_an_error() {
+    let files = Files::started(1);
+    let (_, unread) = std::io::pipe().unwrap();
+    let mut create = files.command(1, &["keys", "create", "anna"]);
+    let failed = create.stdout(unread).output().unwrap();
+    assert_eq!(failed.status.code(), Some(1), "{failed:?}");
+    let said = String::from_utf8_lossy(&failed.stderr);
+    let (_, id) = said.split_once("defish keys revoke ").unwrap();
+    files.says(1, &["keys", "revoke", id.trim()]);
+    assert!(!files.says(1, &["keys", "list"]).contains("anna"));
+}
+
+#[test]
 fn standard_input_and_output_go_on_where_the_shell_has_left_them() {
     let files = Files::started(1);
     let (here, all) = (files.file("here"), files.file("all"));
@@ -388,6 +401,10 @@ fn a_download_replaces_only_its_file_and_keeps_it_private() {
     let mode = std::fs::metadata(&here).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o600);
     assert_eq!(std::fs::read(beside).unwrap(), b"of another download");
+    std::fs::set_permissions(&here, Permissions::from_mode(0o660)).unwrap();
+    files.says(1, &["get", "photos/secret", &here]);
+    let mode = std::fs::metadata(&here).unwrap().permissions().mode();
+    assert_eq!(mode & 0o7777, 0o660, "the same group keeps its permissions");
 }
 
 #[test]

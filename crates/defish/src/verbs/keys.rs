@@ -3,7 +3,7 @@
 use std::io::{Write as _, stdout};
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::{Subcommand, ValueEnum};
 use defish_core::limits::BUCKET_NAMES;
 use defish_core::model::{Key, Keys, Order, Question, Reply, Role, Stores};
@@ -74,8 +74,13 @@ pub async fn run(mut index: IndexClient, verb: Verb) -> anyhow::Result<()> {
             let order = Order::MakeKey(key.clone());
             // `append_once` uses an idempotency key, so that a late retry cannot bring back a key that was revoked meanwhile.
             Arc::new(index).append_once::<Reply>(order).await?;
-            writeln!(stdout(), "export AWS_ACCESS_KEY_ID={}", key.id)?;
-            writeln!(stdout(), "export AWS_SECRET_ACCESS_KEY={}", key.secret)?;
+            let Key { id, secret, .. } = key;
+            let lines =
+                format!("export AWS_ACCESS_KEY_ID={id}\nexport AWS_SECRET_ACCESS_KEY={secret}\n");
+            // Here a closed pipe is an error, too, because no command shows the secret again.
+            stdout().write_all(lines.as_bytes()).map_err(|error| {
+                anyhow!("the key was made, but cannot be printed: {error}. Remove it: defish keys revoke {id}")
+            })?;
         }
         Verb::List => {
             // An empty id asks for all keys.
