@@ -262,8 +262,10 @@ impl Source {
             None => self.piped.clone().into(),
         };
         let answer = expect(StatusCode::OK, s3.upload(request, length, body).await?).await?;
-        let modified = self.file.metadata().await.and_then(|it| it.modified());
-        if self.left == Some(0) && modified.is_ok_and(|it| it != self.modified) {
+        if self.left == Some(0)
+            && let Ok(about) = self.file.metadata().await
+            && about.modified().is_ok_and(|it| it != self.modified)
+        {
             output::complain(FILE_CHANGED);
         }
         Ok(answer)
