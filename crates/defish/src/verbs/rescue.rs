@@ -77,7 +77,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
 pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result<()> {
     let refusal = "name one disk, and a folder that does not exist yet. Nothing was written. Keep the folders that you have saved before";
     anyhow::ensure!(disks.len() == 1 && !out.exists(), refusal);
-    let (store, (found, mut failed)) = (store_in(&disks[0])?, find_copies(disks)?);
+    let store = store_in(&disks[0])?;
     for folder in ["parts", "aside"].map(|it| out.join(it)) {
         let made = fs::create_dir_all(&folder);
         made.with_context(|| {
@@ -91,8 +91,8 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         not_found.retain(|it| !name.starts_with(bare_name(it)));
         prefixes.iter().any(|it| name.starts_with(bare_name(it)))
     };
-    let (mut named, mut unnamed) = (0, 0);
-    for (_, path) in found {
+    let (mut named, mut unnamed, mut failed, mut unreadable) = (0, 0, 0, 0);
+    for (_, path) in find_copies(disks, &mut unreadable)? {
         let count = match label_of(&path) {
             Ok(it) if note_if_wanted(format!("{}/{}", it.bucket, it.key)) => &mut named,
             Ok(it) if it.bucket != RENAMED => continue,
@@ -119,7 +119,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
         "saved to {out}: {named} with such a name, and {unnamed} without a name"
     ));
     let advice = "not all copies were saved: do not delete the files. Remove the cause, and save them to a new folder. If it is a bad sector, copy that file with `ddrescue`";
-    anyhow::ensure!(failed == 0, advice);
+    anyhow::ensure!(failed + unreadable == 0, advice);
     Ok(())
 }
 
@@ -368,6 +368,16 @@ mod tests {
         fs::create_dir(one.path("parts/6")).unwrap();
         assert!(save(&one, "again").is_err(), "one copy cannot be read");
         assert!(one.path("again/parts/1").exists());
+    }
+
+    #[test]
+    fn a_copy_is_found_that_a_running_node_moves_aside() {
+        let folder = Folder::new();
+        folder.store("parts/1", "cat", "meow", Label::default());
+        let (disks, mut unreadable) = ([folder.path("")], 0);
+        let mut copies = find_copies(&disks, &mut unreadable).unwrap();
+        fs::rename(copies.next().unwrap().1, folder.path("aside/1")).unwrap();
+        assert_eq!(copies.next(), Some((1, folder.path("aside/1"))));
     }
 
     #[test]

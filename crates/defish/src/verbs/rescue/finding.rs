@@ -24,43 +24,45 @@ pub fn store_in(disk: &Path) -> Result<PathBuf> {
     folder.with_context(|| format!("{} {wrong}", disk.display()))
 }
 
-/// The copies of parts on the `disks`, each with its id. Also returns how many folders cannot be read to their end.
-pub fn find_copies(disks: &[PathBuf]) -> Result<(Vec<(u64, PathBuf)>, u64)> {
-    let (mut copies, mut failed) = (Vec::new(), 0);
-    for disk in disks {
-        // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
-        let store = store_in(disk)?;
-        for folder in ["parts", "aside"].map(|it| store.join(it)) {
-            let listed = fs::read_dir(&folder).and_then(|entries| {
-                for entry in entries {
-                    let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
-                    copies.push((id_aside(&name).unwrap_or(0), path));
-                }
-                Ok(())
-            });
-            if let Some(error) = listed
-                .err()
-                .filter(|it| it.kind() != io::ErrorKind::NotFound)
-            {
-                failed += 1;
-                let advice = "If you can mend that, rescue again into an empty folder: older versions may get the names now";
-                let folder = folder.display();
-                say(format!("{folder} cannot be read: {error}. {advice}"));
+/// The copies of parts on the `disks`, each with its id. Counts in `unreadable` the folders that cannot be read to their end.
+///
+/// A running node may move a copy from `parts` to `aside`. So `aside` is listed only when the caller is done with `parts`.
+pub fn find_copies(
+    disks: &[PathBuf],
+    unreadable: &mut u64,
+) -> Result<impl Iterator<Item = (u64, PathBuf)>> {
+    let stores: Vec<PathBuf> = disks.iter().map(|it| store_in(it)).collect::<Result<_>>()?;
+    // `aside` has the parts that were moved away, for example after the index was restored from a backup. It may be missing.
+    let folders = stores
+        .into_iter()
+        .flat_map(|it| [it.join("parts"), it.join("aside")]);
+    Ok(folders.flat_map(move |folder| {
+        let mut copies = Vec::new();
+        let listed = fs::read_dir(&folder).and_then(|entries| {
+            for entry in entries {
+                let (name, path) = entry.map(|it| (it.file_name(), it.path()))?;
+                copies.push((id_aside(&name).unwrap_or(0), path));
             }
+            Ok(())
+        });
+        if let Some(error) = listed.err().filter(|it| it.kind() != io::ErrorKind::NotFound) {
+            *unreadable += 1;
+            let advice = "If you can mend that, rescue again into an empty folder: older versions may get the names now";
+            let folder = folder.display();
+            say(format!("{folder} cannot be read: {error}. {advice}"));
         }
-    }
-    Ok((copies, failed))
+        copies
+    }))
 }
 
 /// For recovery without a cluster: reads the *label* (trailer) of each *part* (piece of a file) on the `disks`, and groups the parts by
 /// bucket and name, then by version, then by part number. Also returns how many parts and folders are left out.
 pub fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
-    let (copies, mut damaged) = find_copies(disks)?;
-    let (mut found, mut unlabelled) = (BTreeMap::new(), Vec::new());
-    for (id, path) in copies {
+    let (mut found, mut unlabelled, mut damaged) = (BTreeMap::new(), Vec::new(), 0);
+    for (id, path) in find_copies(disks, &mut damaged)? {
         let mut label = match label_of(&path) {
             Ok(label) => label,
-            // The node runs, and has deleted it meanwhile.
+            // The node runs, and has deleted or moved it meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => {
                 unlabelled.push((id, [path], error));
