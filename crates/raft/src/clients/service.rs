@@ -480,9 +480,9 @@ impl ClientService {
     }
 
     /// Waits until `successor` answers this leader, and has all committed entries or is catching up. A leader takes no writes during
-    /// a hand-over. So one to a node that is dead, or whose disk is full, would only stop the cluster, at each retry of the client.
+    /// a hand-over. Without this wait, a successor that is dead or has a full disk would stop writes at each retry of the client.
     async fn wait_for_successor(&self, successor: NodeId, deadline: Instant) -> Result<(), Status> {
-        // The other half of the time is for the hand-over.
+        // Wait for at most half of the time, and leave the rest for the hand-over.
         let give_up_at = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         let silence_max = self.shared.config.elect_timeout_min;
         let mut needed = self.shared.core().commit;
@@ -504,7 +504,7 @@ impl ClientService {
             "{} does not answer, or its log is behind, so this attempt did not start a hand-over. Try again later, or name another voter",
             self.shared.name_of(successor)
         );
-        // Every hand-over that does not succeed in time has this kind, after which clients try again.
+        // The same kind of error as for a hand-over that times out: clients try again, and scripts get the same exit code.
         self.refuse(ErrorKind::OutcomeUnknown, &sentence)
     }
 
