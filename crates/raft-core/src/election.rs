@@ -609,8 +609,9 @@ impl Raft {
                 let given = leading.transfer.and_then(|transfer| transfer.token());
                 given == Some(request.transfer_token) || test_injects_bug!(AnyTransferToken)
             }
-            // A follower cannot verify the token, and accepts any for the very next term. 0 means "no token".
-            None => request.transfer_token != 0 && request.term == current + 1,
+            // A follower cannot verify the token, and accepts any for the next term. It also does so for its current term, since
+            // it may have learnt the successor's term from another node. 0 means "no token".
+            None => request.transfer_token != 0 && request.term <= current + 1,
         };
         // A pre-vote names the term that the candidate would begin, so that must be higher than ours.
         if request.term < current || (request.pre_vote && request.term == current) {

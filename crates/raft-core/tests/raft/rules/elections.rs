@@ -286,6 +286,17 @@ fn refusal_while_a_leader_is_heard() {
     );
 }
 
+/// Rule: leader still heard. The successor also gets the vote of a node that has learnt the new term from somebody else.
+#[test]
+fn a_token_counts_although_its_term_came_first() {
+    let mut one = settled_follower(&[3, 4, 1]);
+    one.hear(4, Message::HigherTerm { term: 2 });
+    assert_eq!(one.raft.term(), 2);
+    assert_eq!(granted(&one.hear(3, with_token(1, 77))), Some(false));
+    assert_eq!(granted(&one.hear(3, with_token(2, 77))), Some(true));
+    assert_eq!(granted(&one.hear(4, with_token(2, 77))), Some(false));
+}
+
 /// Rule: leader still heard. A leader yields to its own token and to no other.
 #[test]
 fn a_leader_yields_to_its_own_token() {
