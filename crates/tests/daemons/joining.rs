@@ -10,7 +10,7 @@ use raft_client::Credentials;
 use wire::raft::NodeStatus;
 use wire::tls::AUTHORITY_FILE;
 use wire::tls::gossip::GossipKeys;
-use wire::tls::newcomers::{NODE_FILE, Secrets};
+use wire::tls::newcomers::{FIRST_FILE, NODE_FILE, Secrets};
 
 use crate::cluster::{Cluster, Process, program};
 use crate::secure::{Load, run};
@@ -76,6 +76,25 @@ fn wait_for_members(cluster: &Cluster, wanted: usize) {
     cluster.eventually("all nodes are members", SOON, |cluster| {
         (members(cluster) == wanted).then_some(())
     });
+}
+
+#[test]
+fn a_first_token_that_cannot_be_read_is_reported_and_read_later() {
+    let mut cluster = Cluster::new(2);
+    let data = cluster.node(1).data.clone();
+    let said = succeeds(&cluster, &["init", "--data", data.to_str().unwrap()]);
+    cluster.set_for(2, TOKEN, &token(&said));
+    let (file, kept) = (data.join(FIRST_FILE), cluster.folder().join("kept"));
+    std::fs::rename(&file, &kept).unwrap();
+    // Not even root can read a folder as a file.
+    std::os::unix::fs::symlink(".", &file).unwrap();
+    cluster.start_all();
+    let has_alarm =
+        |cluster: &Cluster| Some(cluster.status(1)?.alarms.concat().contains(FIRST_FILE));
+    cluster.eventually("an alarm", SOON, |it| has_alarm(it)?.then_some(()));
+    std::fs::rename(&kept, &file).unwrap();
+    wait_for_members(&cluster, 2);
+    assert_eq!(has_alarm(&cluster), Some(false));
 }
 
 #[test]

@@ -217,7 +217,7 @@ async fn end_plain_text(shared: &DaemonState, began: Instant) {
 /// until the cluster exists and has the token, and then removes the file. Without such a file it does nothing.
 pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let file = shared.config.data_dir.join(FIRST_FILE);
-    let Ok(encoded) = std::fs::read(&file) else {
+    let Some(encoded) = retry_on_first_token(&shared, "read", || std::fs::read(&file)).await else {
         return;
     };
     // An empty file decodes, too, but has no secret.
@@ -241,6 +241,31 @@ pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientServi
         tracing::debug!("no first join token yet: {}", status.message());
         sleep(CERTIFY_PAUSE).await;
     }
-    // If this fails, the next start makes the same token again, and that changes nothing.
-    let _ = std::fs::remove_file(file);
+    retry_on_first_token(&shared, "remove", || std::fs::remove_file(&file)).await;
+}
+
+/// Repeats an `attempt` on the file of the first token until it succeeds, or the file is gone (`None`). Meanwhile an alarm names the
+/// `action`, because a leader refuses all tokens while it has that file.
+async fn retry_on_first_token<T>(
+    shared: &DaemonState,
+    action: &str,
+    attempt: impl Fn() -> std::io::Result<T>,
+) -> Option<T> {
+    let file = shared.config.data_dir.join(FIRST_FILE);
+    loop {
+        match attempt() {
+            Err(error) if file.exists() => {
+                let sentence = format!(
+                    "cannot {action} {}: {error}. No node can join while this one leads: let it read and remove that file",
+                    file.display()
+                );
+                shared.alarm("first-token", Some(sentence));
+                sleep(CERTIFY_PAUSE).await;
+            }
+            result => {
+                shared.alarm("first-token", None);
+                return result.ok();
+            }
+        }
+    }
 }
