@@ -17,6 +17,7 @@ mod serve;
 mod state;
 
 use std::future::pending;
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -402,11 +403,39 @@ fn check_chunk(
 }
 
 /// Whether an error from reading a snapshot means that its file is of no use. An I/O error does, unless it only means a lack of
-/// resources, such as too many open files.
+/// resources, such as too many open files, or that the disk has become read-only.
 fn is_damage(error: &SnapshotError) -> bool {
     match error {
         SnapshotError::Damaged { .. } => true,
-        SnapshotError::Disk(failure) => !failure.is_for_want_of_room(),
+        SnapshotError::Disk(failure) => {
+            let harmless = [ErrorKind::OutOfMemory, ErrorKind::ReadOnlyFilesystem];
+            !failure.is_for_want_of_room() && !harmless.contains(&failure.reason.kind())
+        }
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_that_says_nothing_about_the_file_is_no_damage() {
+        for kind in [
+            ErrorKind::UnexpectedEof,
+            ErrorKind::OutOfMemory,
+            ErrorKind::ReadOnlyFilesystem,
+        ] {
+            let error = SnapshotError::Disk(raft_disk::DiskError {
+                action: "open",
+                path: "snapshot".to_owned(),
+                reason: kind.into(),
+            });
+            assert_eq!(
+                is_damage(&error),
+                kind == ErrorKind::UnexpectedEof,
+                "{kind}"
+            );
+        }
     }
 }
