@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use raft_disk::KEEP_FILES;
 use raft_disk::restore::{self, RESTORE_FILE};
-use raft_disk::{PART_SUFFIX, RealDisk, Saving, SnapshotInfo, SnapshotReader};
+use raft_disk::{RealDisk, Saving, SnapshotInfo, SnapshotReader};
 use serde::Serialize;
 
 use super::{data_directory::give_files_to_node, output::Output};
@@ -138,10 +138,8 @@ impl Save {
 
 /// Begins a file that only its owner may read: it will have everything that the cluster knows.
 fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
-    let name = file.to_string_lossy();
-    let is_missing_folder = (name.ends_with('/') || name.ends_with("/.")) && !file.exists();
     // The snapshot would take the name of a device or a pipe, whose reader would get nothing.
-    if is_missing_folder || (force && is_special_file(file)) {
+    if force && is_special_file(file) {
         let why = "is not a regular file. Nothing was written: name a file";
         return Err(ClientError::Io(format!("{} {why}", file.display())));
     }
@@ -149,9 +147,8 @@ fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
     config::create_only_private_files();
     let saving = Saving::begin(file, force)?;
     // One that an earlier attempt has left is used again, and is empty now.
-    let mut part = file.as_os_str().to_owned();
-    part.push(PART_SUFFIX);
-    std::fs::set_permissions(&part, Permissions::from_mode(0o600))
+    let part = saving.temporary_path();
+    std::fs::set_permissions(part, Permissions::from_mode(0o600))
         .map_err(|error| ClientError::Io(format!("{}: {error}", part.display())))?;
     Ok(saving)
 }
@@ -337,6 +334,9 @@ mod tests {
         begin_private(&path("missing/"), false).unwrap_err();
         begin_private(&path("missing/."), false).unwrap_err();
         assert_eq!(std::fs::read(path("missing.part")).unwrap(), b"mine");
+        symlink("elsewhere", path("new.part")).unwrap();
+        let refused = begin_private(&path("new"), true);
+        assert!(matches!(refused, Err(ClientError::InTheWay(_))) && !path("elsewhere").exists());
         symlink("file", path("latest")).unwrap();
         begin_private(&path("latest"), true).unwrap();
     }

@@ -99,7 +99,17 @@ impl Saving {
         if !replace {
             refuse_existing(path)?;
         }
+        // `Path` ignores these endings, so `backups/` would be written to `backups.part`.
+        let text = path.to_string_lossy();
+        if text.ends_with('/') || text.ends_with("/.") {
+            let why = "it is not a regular file. Nothing was written: name a file";
+            return Err(DiskError::at("write", path)(io::Error::other(why)).into());
+        }
         let part = parent_of(path).join(&name);
+        // Opening a link would create the file behind it.
+        if part.is_symlink() {
+            refuse_existing(&part)?;
+        }
         let file = Arc::new(RealFile(open_and_lock(&part)?));
         let mut saving = Saving {
             path: path.to_owned(),
@@ -112,6 +122,11 @@ impl Saving {
         // Truncate the file: a process that was killed may have left bytes in it.
         saving.begin_again()?;
         Ok(saving)
+    }
+
+    /// Where the bytes are until [`Saving::finish`].
+    pub fn temporary_path(&self) -> &Path {
+        &self.part
     }
 
     /// How many bytes there are.
