@@ -1,5 +1,6 @@
 //! `raft-client secure`
 
+use std::fs::{File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -305,6 +306,12 @@ impl Init {
                 ClientError::Io(format!("{} cannot be made: {error}", folder.display()))
             })?;
         }
+        // Two commands at once could leave the key of one and the token of the other. Not every file system can lock a folder.
+        let folder = file.parent().and_then(|it| File::open(it).ok());
+        if let Some(Err(TryLockError::WouldBlock)) = folder.as_ref().map(File::try_lock) {
+            let sentence = "another `secure init` is preparing this node: nothing was changed";
+            return Err(ClientError::InTheWay(sentence.to_owned()));
+        }
         let unreadable = || ClientError::Io("the new key cannot be read".to_owned());
         let authority = Authority::parse(key_text.as_bytes()).ok_or_else(unreadable)?;
         let token = authority.token().map_err(tls_error)?;
@@ -376,6 +383,17 @@ mod tests {
         let written = std::fs::read(&token).unwrap();
         assert!(matches!(init(data.path()), Err(ClientError::InTheWay(_))));
         assert_eq!(std::fs::read(&token).unwrap(), written);
+    }
+
+    #[test]
+    fn init_writes_nothing_beside_another_one() {
+        let data = tempfile::tempdir().unwrap();
+        let folder = data.path().join("secure");
+        std::fs::create_dir(&folder).unwrap();
+        let other = File::open(&folder).unwrap();
+        other.lock().unwrap();
+        assert!(matches!(init(data.path()), Err(ClientError::InTheWay(_))));
+        assert_eq!(folder.read_dir().unwrap().count(), 0);
     }
 
     /// All nodes of a cluster were deleted, and this one was started with the old token. It has waited in vain. One that was taken in
