@@ -444,14 +444,13 @@ impl Disk {
     }
 
     /// Takes a file of [`Disk::list_aside`] back if it has the size and the checksums of `part`, and this store has no such copy.
-    /// Another part with its id is set aside. The caller syncs the folders, before the store serves.
+    /// Another part with its id, or a copy that cannot be read, is set aside. The caller syncs the folders, before the store serves.
     ///
     /// # Errors
-    /// When the disk fails, or the file is marked by [`Disk::note_suspect`].
+    /// When the disk fails, the label of the file is damaged, or the file is marked by [`Disk::note_suspect`].
     pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<()> {
-        let fits =
-            |path: &Path| label_of(path).is_ok_and(|it| it.is_of(part.size, &part.checksums));
-        if !fits(from) || fits(&self.path(id)) {
+        let fits = |path: &Path| label_of(path).map(|it| it.is_of(part.size, &part.checksums));
+        if fits(&self.path(id)).unwrap_or(false) || !fits(from)? {
             return Ok(());
         }
         // A copy whose repair could not be synced would end the process again.
@@ -920,6 +919,9 @@ mod tests {
             assert_eq!(disk.read(1, 0, 1).unwrap(), &found[..]);
             assert_eq!(disk.list_aside().unwrap().len(), 3);
         }
+        let unreadable = folder.path().join("loop");
+        std::os::unix::fs::symlink("loop", &unreadable).unwrap();
+        assert!(disk.bring_back(1, &Part::default(), &unreadable).is_err());
     }
 
     #[tokio::test]

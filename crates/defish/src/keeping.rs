@@ -247,6 +247,7 @@ impl Node {
         let is_damaged = matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData);
         // A label that cannot be read now may be the last one with the name of the file. A substitute must not replace it.
         let was_read = label.is_ok() || is_damaged;
+        let is_substitute = label.as_ref().is_ok_and(|it| it.bucket == RENAMED);
         if !label.is_ok_and(|it| it.is_of(part.size, &part.checksums)) {
             let mut good = self.label(id, &part, was_read).await;
             // Without a label, no other store could copy this one, which may be the last.
@@ -254,6 +255,12 @@ impl Node {
                 good = Ok(Label::substitute(id, &part).ending());
             }
             self.repair(id, Piece::Label, part.size, good).await;
+        } else if is_substitute && let Ok(named) = self.label(id, &part, false).await {
+            // The store that has the name did not answer when the substitute was made.
+            let write = move |it: &Disk| it.overwrite(id, Piece::Label, part.size, &named);
+            if let Err(error) = self.disk.run(write).await {
+                tracing::error!("check this disk: cannot write the name of part {id}: {error}");
+            }
         }
         if unrepaired > 0 {
             // Its date may be recent, if a person has put it here.

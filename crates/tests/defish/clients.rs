@@ -304,6 +304,33 @@ fn the_last_copy_is_copied_although_its_label_is_damaged() {
 }
 
 #[test]
+fn a_copy_gets_its_name_back_when_another_holder_returns() {
+    let mut file = OneFile::new(50_000);
+    let (cluster, process) = (&mut file.files.cluster, Process::StateMachine);
+    for node in 1..=3 {
+        cluster.kill_process(node, process);
+    }
+    fs::write(&file.copies[0], &file.good[..50_009]).unwrap();
+    let copy = fs::File::open(&file.copies[0]).unwrap();
+    copy.set_modified(UNIX_EPOCH).unwrap();
+    cluster.start_process(1, process);
+    cluster.eventually("it has a substitute", 2 * SOON, |it| {
+        it.log(1, process).contains("is repaired").then_some(())
+    });
+    cluster.kill_process(1, process);
+    assert!(fs::read(&file.copies[0]).unwrap() != file.good);
+    for node in [2, 3] {
+        cluster.start_process(node, process);
+        cluster.eventually("it serves", SOON, |it| {
+            TcpStream::connect((it.node(node).ip, 6006)).ok()
+        });
+    }
+    copy.set_modified(UNIX_EPOCH).unwrap();
+    cluster.start_process(1, process);
+    file.wait_for_good_copies();
+}
+
+#[test]
 fn a_check_waits_for_a_descriptor_and_keeps_a_label_that_it_cannot_read() {
     let mut file = OneFile::new(50_000);
     let (files, process) = (&mut file.files, Process::StateMachine);
