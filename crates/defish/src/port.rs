@@ -6,12 +6,12 @@ use std::time::Duration;
 use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, extract::Request, handler::HandlerWithoutStateExt as _};
-use wire::listen::{self, Call, Port, Protocol, descriptors, exposition};
-use wire::tls::Speaker;
+use wire::listen::{self, Port, Protocol, descriptors, exposition};
 
 use crate::node::{Clients, Node};
 use crate::s3::{PIECE_BYTES, Service};
-use crate::{health::Health, locked, page, peers, secure::Security};
+use crate::secure::{Security, is_plain_text};
+use crate::{health::Health, locked, page, peers};
 
 /// Connections to the port, of clients and of other stores. Each has a buffer of up to [`PIECE_BYTES`].
 const CONNECTIONS: usize = 2048;
@@ -61,11 +61,7 @@ const PLAIN_TEXT: &str = "<Error><Code>InvalidRequest</Code><Message>this cluste
 ///
 /// This is one function and no stack of middleware, because each layer of axum allocates memory for each request.
 async fn route(server: Arc<Server>, request: Request) -> Response {
-    // The `speaker` is the peer of the connection. A peer without TLS is `Local` (this machine) or `Stranger` (any other).
-    let call = request.extensions().get::<Arc<Call>>();
-    let speaker = call.and_then(|call| call.connection().speaker());
-    let is_plain_text = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
-    if server.is_tls_only && is_plain_text {
+    if server.is_tls_only && is_plain_text(request.extensions()) {
         return (StatusCode::FORBIDDEN, PLAIN_TEXT).into_response();
     }
     // A signed request for `/metrics` is an S3 request for a bucket of that name.

@@ -9,8 +9,10 @@ mod conditions;
 mod copying;
 mod deleting;
 mod finding;
+mod forms;
 mod headers;
 mod lists;
+mod presigned;
 mod request;
 mod service;
 mod settings;
@@ -71,6 +73,7 @@ impl S3Route for Node {
         let mut path = allowed.await?;
         unsupported::check_request(&request)?;
         match (method.as_str(), is_file) {
+            ("PUT", _) if request.has("acl") => return self.put_acl(&request, path).await,
             ("PUT", false) => return self.make_bucket(&mut request, path).await,
             ("PUT", true) => return self.put(request, path).await,
             _ => {}
@@ -91,13 +94,11 @@ impl S3Route for Node {
             }
             ("POST", false) if request.has("delete") => self.delete_many(&mut request, path).await,
             ("GET", true) if request.has("uploadId") => self.list_parts(&request, path).await,
-            ("GET" | "HEAD", true) => {
+            ("GET" | "HEAD", true) if request.has("attributes") => {
                 let reading = self.begin_reading(&path, found, Conditions::of(&request))?;
-                match request.has("attributes") {
-                    true => self.get_attributes(&request, reading).await,
-                    false => self.get_file(&request, reading).await,
-                }
+                self.get_attributes(&request, reading).await
             }
+            ("GET" | "HEAD", true) => self.get_file(&request, &path, found).await,
             ("POST", true) if request.has("uploads") => self.begin_upload(&request, path).await,
             ("POST", true) if request.has("uploadId") => self.complete(&mut request, path).await,
             ("DELETE", true) if request.has("uploadId") => {

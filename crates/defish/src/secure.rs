@@ -14,12 +14,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Result;
+use axum::http::Extensions;
 use config::Config;
-use wire::listen::Port;
+use wire::listen::{Call, Port};
 use wire::raft::NodeReference;
 use wire::tls::newcomers::Secrets;
 use wire::tls::{
-    ClientConfig, Identity, SECURED_FILE, TlsError, UNTIL_CLOSED, believing, heard_plain_text,
+    ClientConfig, Identity, SECURED_FILE, Speaker, TlsError, UNTIL_CLOSED, believing,
+    heard_plain_text,
 };
 
 /// How often the files are read.
@@ -138,4 +140,12 @@ impl Security {
             );
         }
     }
+}
+
+/// Whether the request with these extensions has come without TLS.
+pub fn is_plain_text(extensions: &Extensions) -> bool {
+    // The `speaker` is the peer of the connection. A peer without TLS is `Local` (this machine) or `Stranger` (any other).
+    let call = extensions.get::<Arc<Call>>();
+    let speaker = call.and_then(|call| call.connection().speaker());
+    matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger))
 }

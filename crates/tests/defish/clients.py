@@ -14,10 +14,12 @@ import urllib.error
 import urllib.parse
 import urllib.request
 import zlib
+from email.header import decode_header
+from xml.etree import ElementTree
 
 import boto3
 from boto3.s3.transfer import TransferConfig
-from botocore.auth import S3SigV4Auth, S3SigV4QueryAuth
+from botocore.auth import HmacV1QueryAuth, S3SigV4Auth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.client import Config
 from botocore.exceptions import ClientError
@@ -350,6 +352,7 @@ def uploads():
         one.upload_file("large", "one", name, Config=config)
         assert other.head_object(Bucket="one", Key=name)["ContentLength"] == len(large)
         one.delete_object(Bucket="one", Key=name)
+        assert one.delete_objects(Bucket="one", Delete={"Objects": [{"Key": name}]})["Deleted"] == [{}]
 
 
 def addresses():
@@ -368,6 +371,76 @@ def addresses():
     refused("NotImplemented", one.put_object, Bucket="one", Key="c", Body=b"", ServerSideEncryption="AES256")
     stranger = boto3.client("s3", endpoint_url=sys.argv[1], region_name="us-east-1", aws_access_key_id="me", aws_secret_access_key="me")
     refused("InvalidAccessKeyId", stranger.list_buckets)
+
+
+def presign(signer, method, path, headers=()):
+    request = AWSRequest(method, sys.argv[1] + path, dict(headers))
+    signer.add_auth(request)
+    return request.url
+
+
+def answer_to(method, address, headers=(), data=b""):
+    """Adds no Content-Type, and follows no redirect."""
+    address = urllib.parse.urlsplit(address)
+    connection = http.client.HTTPConnection(address.netloc, timeout=DEADLINE_S)
+    connection.request(method, f"{address.path}?{address.query}", data, dict(headers))
+    return connection.getresponse()
+
+
+def signed_headers():
+    key = boto3.Session().get_credentials()
+    version_2, version_4 = HmacV1QueryAuth(key), S3SigV4QueryAuth(key, "s3", "us-east-1")
+    mine, yours = {"x-amz-meta-who": "me"}, {"x-amz-meta-who": "you"}
+    # As boto3 signs, as the libraries for JavaScript and PHP do, and as that for Ruby does.
+    for signer, query, signed in [(version_2, "", mine), (version_4, "?x-amz-meta-who=me", mine), (version_4, "?x-amz-meta-who=me", {})]:
+        address = presign(signer, "PUT", "/one/signed" + query, signed)
+        for sent in ({}, mine):
+            assert answer_to("PUT", address, sent).status == 200, (address, sent)
+            assert other.head_object(Bucket="one", Key="signed")["Metadata"] == {"who": "me"}
+        assert answer_to("PUT", address, yours).status == 403
+        assert answer_to("PUT", address.replace("who=me", "who=you")).status == 403
+        assert answer_to("PUT", address + "&x-amz-copy-source=one%2Fc").status == 403
+    assert send("PUT", "/one/signed?Content-Type=a%2Fb&Cache-Control=private", {"Content-Type": "a/b"}, presigned=True) == 200
+    for data, status in [(b"", 200), (b"not empty", 400)]:
+        assert send("PUT", "/one/signed?Content-MD5=1B2M2Y8AsgTpgAmY7PhCfg%3D%3D%0A", data=data, presigned=True) == status
+    assert send("PUT", "/one/signed?If-None-Match=%2A", {"If-None-Match": "*"}, presigned=True) == 412
+    assert send("PUT", "/one/signed?If-None-Match=%2A", presigned=True) == 501
+    assert send("PUT", "/one/signed?x-amz-copy-source=one%2Fa%0Ab", presigned=True) == 400
+    address = presign(version_4, "GET", "/one/signed?response-cache-control=no-cache")
+    for headers, status in [({}, 200), ({"If-None-Match": "*"}, 304)]:
+        answer = answer_to("GET", address, headers)
+        assert (answer.status, answer.headers["Cache-Control"]) == (status, "no-cache")
+    assert answer_to("HEAD", sys.argv[1] + "/one").headers["x-amz-bucket-region"] == "us-east-1"
+
+
+def answers_to_uploads():
+    name, address, etag = "a/b #é", sys.argv[1] + "/one/a/b%20%23%C3%A9", f'"{hashlib.md5(b"meow").hexdigest()}"'
+    upload = {"Bucket": "one", "Key": name, "UploadId": one.create_multipart_upload(Bucket="one", Key=name)["UploadId"]}
+    assert one.list_parts(**upload)["Initiator"] == one.list_multipart_uploads(Bucket="one")["Uploads"][0]["Initiator"]
+    parts = [{"PartNumber": 1, "ETag": one.upload_part(**upload, PartNumber=1, Body=b"")["ETag"]}]
+    assert one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})["Location"] == address
+    for status in (200, 204, 201):
+        answer = answer_to_form(name, success_action_status=str(status), success_action_redirect="")
+        assert (answer.status, answer.headers["Location"], answer.headers["ETag"]) == (status, address, etag)
+    elements = {element.tag: element.text for element in ElementTree.fromstring(answer.read())}
+    assert elements == {"Location": address, "Bucket": "one", "Key": name, "ETag": etag}
+    assert answer_to_form(name, headers={"X-Forwarded-Proto": "https"}).headers["Location"] == address.replace("http:", "https:")
+    answer = answer_to_form("form", success_action_redirect="http://localhost/")
+    assert (answer.status, answer.headers["Location"]) == (303, f"http://localhost/?bucket=one&key=form&etag={urllib.parse.quote(etag)}")
+    assert post_form("form", **{"x-amz-meta-note": "two\r\nlines"}) == 204
+    assert decode_header(other.head_object(Bucket="one", Key="form")["Metadata"]["note"]) == [(b"two\r\nlines", "utf-8")]
+
+
+def access_lists():
+    one.put_object(Bucket="one", Key="private", Body=b"mine", ACL="")
+    one.put_object_acl(Bucket="one", Key="private", ACL="private")
+    one.put_bucket_acl(Bucket="one", ACL="private")
+    refused("NotImplemented", one.put_object_acl, Bucket="one", Key="private", ACL="public-read")
+    assert send("PUT", "/one/private?acl=") == send("PUT", "/one/private?acl=", {"x-amz-acl": "private"}, b"<AccessControlPolicy/>") == 501
+    assert send("PUT", "/one/private?x-amz-acl=p%C3%BAblic", presigned=True) == 501
+    refused("NoSuchKey", one.put_object_acl, Bucket="one", Key="none", ACL="private")
+    refused("NoSuchBucket", one.put_bucket_acl, Bucket="none", ACL="private")
+    assert body(other.get_object(Bucket="one", Key="private")) == b"mine"
 
 
 def refusals():
@@ -398,9 +471,7 @@ def refusals():
     signed = AWSRequest("POST", sys.argv[1] + "/one?delete=", data=meant)
     S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
     for data, code in [(meant.replace(b">b<", b">c<"), b"IncompleteBody"), (b" " * 5 * MIB, b"MaxMessageLengthExceeded")]:
-        connection = http.client.HTTPConnection(urllib.parse.urlsplit(signed.url).netloc, timeout=DEADLINE_S)
-        connection.request("POST", "/one?delete=", data, dict(signed.headers))
-        assert code in connection.getresponse().read(), code
+        assert code in answer_to("POST", signed.url, signed.headers, data).read(), code
     # As from a client that has the bucket in the name of the host.
     assert send("GET", "/?list-type=2") == 400
     assert send("GET", "/?max-keys=1") == 200
@@ -427,16 +498,20 @@ def refusals():
     assert status_of(urllib.request.Request(sys.argv[1] + "/one", b"", too_long)) == 400
 
 
-def post_form(name, content="meow", headers=(), **more):
-    """Sends a file as a browser does, and returns the status."""
+def post_form(*arguments, **fields):
+    return answer_to_form(*arguments, **fields).status
+
+
+def answer_to_form(name, content="meow", headers=(), **more):
+    """Sends a file as a browser does."""
     form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
     fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', content)]
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
     headers = {"Content-Type": "multipart/form-data; boundary=cut", **dict(headers)}
-    return status_of(urllib.request.Request(form["url"], text.encode(), headers))
+    return answer_to("POST", form["url"], headers, text.encode())
 
 
 one.create_bucket(Bucket="one")
-for part in (files, chunks, conditions, races, listings, uploads, addresses, refusals):
+for part in (files, chunks, conditions, races, listings, uploads, addresses, signed_headers, answers_to_uploads, access_lists, refusals):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

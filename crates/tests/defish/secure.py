@@ -20,6 +20,9 @@ large = os.urandom(3 << 20)
 s3.create_bucket(Bucket="one")
 s3.put_object(Bucket="one", Key="large", Body=large)
 assert s3.get_object(Bucket="one", Key="large")["Body"].read() == large
+upload = {"Bucket": "one", "Key": "large", "UploadId": s3.create_multipart_upload(Bucket="one", Key="large")["UploadId"]}
+parts = [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=large)["ETag"]}]
+assert s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})["Location"] == address + "/one/large"
 
 # Without the certificate of the authority, no client believes the node.
 os.environ.pop("AWS_CA_BUNDLE")

@@ -12,7 +12,7 @@ use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
-use super::{headers::set, request::Request};
+use super::request::Request;
 use crate::node::Node;
 
 #[async_trait::async_trait]
@@ -79,9 +79,6 @@ pub fn is_for(key: &Key, bucket: &str) -> bool {
 /// How old a signature may be.
 const AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// How long a presigned address is good, as S3 has it.
-const SIGNED_SECONDS_MAX: u32 = 7 * 24 * 3600;
-
 /// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
 /// repeat it later. The library checks only the dates of version 4.
 pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
@@ -115,40 +112,4 @@ pub fn check_unambiguous(request: &Request) -> S3Result<()> {
         Some((name, _)) => Err(s3_error!(InvalidArgument, "{name} must be UTF-8")),
         None => Ok(()),
     }
-}
-
-/// Checks a presigned address of version 4, whose signature the library has verified. Other requests pass.
-///
-/// Whoever has the address may send any headers. With `x-amz-copy-source`, for example, an address for one upload would copy any
-/// file that the key can read. So all headers `x-amz-...` must be signed, as S3 demands it.
-///
-/// Some clients sign such headers as parameters of the address. These become headers here.
-pub fn check_presigned(request: &mut Request) -> S3Result<()> {
-    if !request.has("X-Amz-Signature") {
-        return Ok(());
-    }
-    // The library would have verified the other signature, which covers less.
-    if request.has("Signature") || request.http.headers.contains_key("authorization") {
-        let sentence = "the request has two signatures: send only one";
-        return Err(s3_error!(InvalidArgument, "{sentence}"));
-    }
-    if request.number_or("X-Amz-Expires", 0)? > SIGNED_SECONDS_MAX {
-        let sentence = "an address is good for a week at most";
-        return Err(s3_error!(AccessDenied, "{sentence}"));
-    }
-    let signed = request.param("X-Amz-SignedHeaders").split(';');
-    let allowed = Vec::from_iter(signed.chain(["x-amz-content-sha256"]));
-    let mut names = request.http.headers.keys().map(|it| it.as_str());
-    if let Some(name) = names.find(|it| it.starts_with("x-amz-") && !allowed.contains(it)) {
-        return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
-    }
-    for (name, value) in &request.params {
-        let name = name.to_ascii_lowercase();
-        // By default the SDK for JavaScript signs the checksum of an empty body, whatever is sent later.
-        let is_placeholder = name == "x-amz-checksum-crc32" && value == "AAAAAA==";
-        if name.starts_with("x-amz-") && !is_placeholder {
-            set(&mut request.http.headers, &name, value);
-        }
-    }
-    Ok(())
 }

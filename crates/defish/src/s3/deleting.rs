@@ -66,7 +66,7 @@ impl Node {
                     false => "Deleted",
                 };
                 xml.group(element, |xml| {
-                    xml.add("Key", &file.key);
+                    xml.add_key(&file.key);
                     xml.add_if_any("VersionId", file.version_id.as_deref().unwrap_or_default());
                     if let Some(error) = failed.get(&position) {
                         xml.add("Code", error.code().as_str());

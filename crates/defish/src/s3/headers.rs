@@ -3,11 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use defish_core::model::{File, Headers};
 use httpdate::fmt_http_date;
-use s3s::S3Response;
+use percent_encoding::utf8_percent_encode;
+use s3s::{S3Request, S3Response, S3Result, s3_error};
 
+use super::UNRESERVED;
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
+use crate::secure::is_plain_text;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
 pub const STORED_HEADERS: [&str; 6] = [
@@ -25,6 +29,32 @@ pub fn set(headers: &mut HeaderMap, name: &str, value: impl AsRef<[u8]>) {
     if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value) {
         headers.insert(name, value);
     }
+}
+
+/// Sets a header from a parameter or from the field of a form, which can hold any text. Metadata that a header cannot hold, such as
+/// two lines, is encoded as RFC 2047 says. Any other such value is refused. A name that HTTP does not allow is left out.
+pub fn set_from_client(headers: &mut HeaderMap, name: &str, text: &str) -> S3Result<()> {
+    // Some encoders of Base64 add a line break.
+    let is_checksum = name == "content-md5" || name.starts_with(CHECKSUM_PREFIX);
+    let mut value = HeaderValue::try_from(if is_checksum { text.trim() } else { text });
+    if value.is_err() && name.starts_with("x-amz-meta-") {
+        value = format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text)).try_into();
+    }
+    let sentence = "has a control character. Nothing was changed";
+    let value = value.map_err(|_| s3_error!(InvalidArgument, "{name:?} {sentence}"))?;
+    set(headers, name, value);
+    Ok(())
+}
+
+/// The address at which the sender of `request` can read a file. Applications save it after an upload.
+pub fn location<T>(request: &S3Request<T>, bucket: &str, key: &str) -> String {
+    let header = |name| request.headers.get(name).and_then(|it| it.to_str().ok());
+    // The client may speak TLS with a load balancer.
+    let has_tls =
+        !is_plain_text(&request.extensions) || header("x-forwarded-proto") == Some("https");
+    let scheme = if has_tls { "https" } else { "http" };
+    let origin = header("host").map_or(String::new(), |host| format!("{scheme}://{host}"));
+    format!("{origin}/{bucket}/{}", utf8_percent_encode(key, UNRESERVED))
 }
 
 /// An answer with one header and no body.

@@ -49,7 +49,7 @@ impl Node {
         buckets.retain(|name, _| name.starts_with(prefix) && name.as_str() > after);
         buckets.retain(|name, _| key.as_ref().is_some_and(|key| is_for(key, name)));
         Xml::response("ListAllMyBucketsResult", |xml| {
-            xml.add_owner();
+            xml.add_account("Owner");
             xml.group("Buckets", |xml| {
                 for (name, bucket) in buckets.iter().take(most) {
                     xml.group("Bucket", |xml| {
@@ -133,7 +133,8 @@ impl Node {
                     xml.add_checksums(as_header(&part.checksum));
                 });
             }
-            xml.add_owner();
+            xml.add_account("Initiator");
+            xml.add_account("Owner");
             xml.add("StorageClass", "STANDARD");
         })
     }
@@ -251,6 +252,7 @@ fn add_listed(xml: &mut Xml, request: &Request, Listed { key, file }: &Listed) {
     if request.has("uploads") {
         xml.add("UploadId", file.id);
         xml.add("Initiated", date(file.date));
+        xml.add_account("Initiator");
     } else {
         xml.add_date_and_etag(file.date, &file.etag);
         xml.add("Size", file.size);
@@ -262,7 +264,7 @@ fn add_listed(xml: &mut Xml, request: &Request, Listed { key, file }: &Listed) {
     }
     // ListObjectsV2 names the owner only on request.
     if !is_v2(request) || request.param("fetch-owner") == "true" {
-        xml.add_owner();
+        xml.add_account("Owner");
     }
     xml.add("StorageClass", "STANDARD");
 }

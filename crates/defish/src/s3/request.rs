@@ -15,8 +15,8 @@ use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
-use super::access::{check_presigned, check_unambiguous};
 use super::storing::body_broke_off;
+use super::{access::check_unambiguous, presigned::check_presigned};
 
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, EXPECT, HeaderValue,
 };
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, Method, StatusCode, request::Parts};
 use axum::response::{IntoResponse as _, Response};
 use defish_core::limits::BUCKET_NAMES;
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -18,6 +18,7 @@ use s3s::{S3Result, s3_error};
 use super::request::{FORM_TURNS, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
+use super::{forms::FormOutcome, presigned::restore_signed_headers};
 use crate::{node::Node, page};
 
 /// The largest file in the form of a browser. It is in memory as a whole, before anybody knows who sends it.
@@ -87,18 +88,25 @@ impl Service {
 
     /// Passes a request on to the S3 library, with its body in pieces that the library can handle. Refuses an old signature of version 2.
     async fn pass_on(&self, request: Request) -> S3Result<Response> {
-        check_age(request.headers())?;
-        if !is_form(request.method(), request.headers()) {
-            let is_chunked = begins_with(request.headers(), "x-amz-content-sha256", "STREAMING-");
-            let announced = request.headers().get("x-amz-decoded-content-length");
-            let announced = announced.and_then(|it| it.to_str().ok()?.parse().ok());
-            let request = match is_chunked {
-                true => request.map(|body| cut_chunks(body, announced.unwrap_or(0))),
-                false => request,
-            };
-            return Ok(self.call_library(request).await);
+        let (mut head, mut body) = request.into_parts();
+        check_age(&head.headers)?;
+        if is_form(&head.method, &head.headers) {
+            return self.pass_on_form(head, body).await;
         }
-        let ((head, form), most) = (request.into_parts(), FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX);
+        if let Some(query) = head.uri.query() {
+            restore_signed_headers(query, &mut head.headers);
+        }
+        if begins_with(&head.headers, "x-amz-content-sha256", "STREAMING-") {
+            let announced = head.headers.get("x-amz-decoded-content-length");
+            let announced = announced.and_then(|it| it.to_str().ok()?.parse().ok());
+            body = cut_chunks(body, announced.unwrap_or(0));
+        }
+        Ok(self.call_library(Request::from_parts(head, body)).await)
+    }
+
+    /// Reads the form of a browser, and passes it on to the S3 library.
+    async fn pass_on_form(&self, mut head: Parts, form: Body) -> S3Result<Response> {
+        let most = FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX;
         if form.size_hint().lower() > most {
             let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
             return Err(s3_error!(EntityTooLarge, "{sentence}"));
@@ -107,8 +115,16 @@ impl Service {
         // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
         let form = to_bytes(form, most as usize).await;
         let form = form.map_err(body_broke_off)?;
+        let outcome = FormOutcome::default();
+        head.extensions.insert(outcome.clone());
         let request = Request::from_parts(head, form.into());
-        Ok(self.call_library(request).await)
+        let response = self.call_library(request).await;
+        // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
+        // error about an empty or invalid redirect, which S3 ignores.
+        match outcome.get() {
+            Some(stored) if !response.status().is_redirection() => Ok(stored.answer()),
+            _ => Ok(response),
+        }
     }
 
     /// Lets the S3 library verify the signature, and call the operation.
@@ -165,6 +181,10 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     if says("Policy condition") || says("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }
+    // The SDK for Go finds the region of a bucket by a request without a signature.
+    if head.status == StatusCode::FORBIDDEN {
+        set(&mut head.headers, "x-amz-bucket-region", REGION);
+    }
     // The client s3cmd first signs for the region "US", and retries with the region that an error with this code names.
     if says("invalid credential region") {
         text = text.replace("InvalidRequest", "AuthorizationHeaderMalformed");
@@ -189,6 +209,10 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     for (code, sentence) in [
         ("InvalidBucketName", BUCKET_NAMES),
         ("KeyTooLongError", "a name has at most 1,024 bytes"),
+        (
+            "InvalidPolicyDocument",
+            "the policy of the form cannot be read. Perhaps a number is in quotes",
+        ),
     ] {
         let explained = format!("{code}</Code><Message>{sentence}</Message></Error>");
         text = text.replace(&format!("{code}</Code></Error>"), &explained);

@@ -1,11 +1,13 @@
 //! What other stores have for each bucket and each file, and what is the same for all here: policies, tags, versions and more.
 
+use axum::body::HttpBody as _;
 use axum::http::{Method, StatusCode};
-use defish_core::model::Found;
-use s3s::{S3Error, S3ErrorCode, s3_error};
+use defish_core::model::{Found, Path};
+use s3s::{Body, S3Error, S3ErrorCode, S3Response, s3_error};
 
 use super::request::{Request, Response};
 use super::xml::Xml;
+use crate::node::Node;
 
 /// Each with its answer. Terraform asks for nearly all of it. An answer that does not begin with `<` is the code with which S3 says that
 /// there is none.
@@ -69,4 +71,20 @@ pub fn answer((name, answer): (&str, &str), of_file: Option<Found>) -> Response 
     let mut error = S3Error::with_message(code, "there is none, and there can be none here");
     error.set_status_code(StatusCode::NOT_FOUND);
     Err(error)
+}
+
+impl Node {
+    /// Answers a request to make a bucket or a file private. All of them are private, so nothing changes. The caller has checked the
+    /// value of `x-amz-acl`.
+    pub async fn put_acl(&self, request: &Request, mut path: Path) -> Response {
+        let has_body = request.http.input.size_hint().exact() != Some(0);
+        if has_body || request.header("x-amz-acl").is_none() {
+            let sentence = "this store cannot PUT ?acl, and nothing was changed: it takes only the header x-amz-acl: private";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        if self.find(&mut path).await?.file.is_none() && !path.key.is_empty() {
+            return Err(s3_error!(NoSuchKey, "there is no such file"));
+        }
+        Ok(S3Response::new(Body::empty()))
+    }
 }

@@ -6,7 +6,7 @@ use s3s::{S3Result, s3_error};
 
 use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
 use super::conditions::bare_etag;
-use super::request::Request;
+use super::{headers::STORED_HEADERS, request::Request};
 
 /// How the headers of such features begin.
 const HEADER_PREFIXES: [&str; 7] = [
@@ -26,8 +26,8 @@ const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket
 const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventory metadataConfiguration metadataInventoryTable \
                           metadataJournalTable metadataTable metrics part session";
 
-/// The parameters that any change may have, besides those that begin with `x-`: those of a presigned address of version 2.
-const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature content-md5 content-type";
+/// The parameters that any change may have, besides headers: those of a presigned address of version 2.
+const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature";
 
 /// The prefixes of the headers that name a condition or the source of a copy.
 const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
@@ -40,8 +40,9 @@ pub fn check_request(request: &Request) -> S3Result<()> {
     let method = &request.http.method;
     let known = match (request.key.is_empty(), method) {
         (true, &Method::POST) => "delete",
+        (true, &Method::PUT) => "acl",
         (true, _) => "",
-        (false, &Method::PUT) => "partNumber uploadId versionId",
+        (false, &Method::PUT) => "acl partNumber uploadId versionId",
         (false, &Method::POST) => "uploadId uploads",
         (false, _) => "uploadId versionId",
     };
@@ -50,7 +51,9 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         let is_supported = match method.is_safe() {
             true => !is_among(UNREADABLE),
             false => {
-                is_among(known) || is_among(OF_SIGNATURES) || name.to_lowercase().starts_with("x-")
+                is_among(known)
+                    || is_among(OF_SIGNATURES)
+                    || stands_for_header(request, name, value)
             }
         };
         if !is_supported {
@@ -72,6 +75,16 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         refuse_empty_headers(request)?;
     }
     check_headers(&request.http.headers)
+}
+
+/// Whether a parameter is a header that a library has copied into a presigned address, and so names no operation. A condition must
+/// also come as a header, since only that is evaluated.
+fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
+    let name = &*name.to_ascii_lowercase();
+    match name.starts_with("if-") {
+        true => request.header(name) == Some(value),
+        false => name.starts_with("x-") || name == "content-md5" || STORED_HEADERS.contains(&name),
+    }
 }
 
 /// Whether a `Content-Range` names all bytes, as `bytes 0-9/10` does.
@@ -112,11 +125,11 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
     if !header.starts_with("x-amz-") {
         return true;
     }
-    let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
+    let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
     let is_checksum =
         |name: &str| CHECKSUM_NAMES.contains(&name.trim_start_matches(CHECKSUM_PREFIX));
     match header {
-        "x-amz-acl" => PRIVATE_ACLS.contains(&&*value),
+        "x-amz-acl" => value.is_empty() || PRIVATE_ACLS.contains(&&*value),
         "x-amz-metadata-directive" => ["", "copy", "replace"].contains(&&*value),
         "x-amz-tagging" => value.is_empty(),
         "x-amz-bucket-object-lock-enabled" => value == "false",

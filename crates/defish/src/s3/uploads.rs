@@ -14,9 +14,9 @@ use super::checks::{
     CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
 };
 use super::conditions::Conditions;
-use super::headers::{checksums, headers_to_keep, set};
+use super::headers::{checksums, headers_to_keep, location, set};
 use super::request::{Request, Response, upload_id};
-use super::xml::{Xml, is_forbidden};
+use super::xml::Xml;
 use crate::{hex, node::Node};
 
 impl Node {
@@ -131,9 +131,10 @@ impl Node {
             return Err(s3_error!(NoSuchUpload, "{sentence}"));
         }
         Xml::response("CompleteMultipartUploadResult", |xml| {
-            if !request.key.contains(is_forbidden) {
-                xml.add("Location", format!("/{}/{}", request.bucket, request.key));
-            }
+            xml.add(
+                "Location",
+                location(&request.http, &request.bucket, &request.key),
+            );
             xml.add_path(request);
             xml.add("ETag", format_args!("\"{etag}\""));
             xml.add_checksums(checksums(&file));

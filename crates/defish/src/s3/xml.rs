@@ -9,6 +9,9 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use super::headers::{set, whole_seconds};
 use super::request::{Request, Response};
 
+/// The first line of an answer.
+pub const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
+
 /// An answer, or a part of it.
 pub struct Xml(pub String);
 
@@ -25,8 +28,7 @@ impl Xml {
         let end_of_root = self.0.find(['/', '>']).unwrap_or(0);
         let namespace = " xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"";
         self.0.insert_str(end_of_root, namespace);
-        self.0
-            .insert_str(0, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
+        self.0.insert_str(0, DECLARATION);
         let mut response = S3Response::new(self.0.into());
         set(&mut response.headers, "content-type", "application/xml");
         Ok(response)
@@ -52,12 +54,16 @@ impl Xml {
         }
     }
 
-    /// Adds the bucket and the name that a request is about. A name that XML cannot hold is left out: the client knows it, and
-    /// could not parse an answer that has it.
+    /// Adds the bucket and the name that a request is about.
     pub fn add_path(&mut self, request: &Request) {
         self.add("Bucket", &request.bucket);
-        if !request.key.contains(is_forbidden) {
-            self.add("Key", &request.key);
+        self.add_key(&request.key);
+    }
+
+    /// Adds a name that the client has sent. One that XML cannot hold is left out: the client could not parse an answer that has it.
+    pub fn add_key(&mut self, key: &str) {
+        if !key.contains(is_forbidden) {
+            self.add("Key", key);
         }
     }
 
@@ -67,9 +73,9 @@ impl Xml {
         self.add("ETag", format_args!("\"{etag}\""));
     }
 
-    /// Adds who owns everything.
-    pub fn add_owner(&mut self) {
-        self.group("Owner", |xml| {
+    /// Adds who owns everything, as the element `name`.
+    pub fn add_account(&mut self, name: &str) {
+        self.group(name, |xml| {
             xml.add("ID", "defish");
             xml.add("DisplayName", "defish");
         });

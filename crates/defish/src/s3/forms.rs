@@ -1,0 +1,127 @@
+//! Uploads from the forms of browsers.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::response::IntoResponse as _;
+use defish_core::model::Role;
+use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
+use s3s::{Body, S3, S3Request, s3_error};
+
+use super::headers::{headers_to_keep, location, set, set_from_client, with_header};
+use super::xml::{DECLARATION, Xml};
+use super::{checks::Checks, request::Response, storing::Put, unsupported::check_headers};
+use crate::node::Node;
+
+/// An extension of the request, in which `post_object` reports the file that it has stored.
+pub type FormOutcome = Arc<OnceLock<StoredForm>>;
+
+/// What the answer to a form says about its file.
+pub struct StoredForm {
+    location: String,
+    bucket: String,
+    key: String,
+    /// With its quotes.
+    etag: String,
+    /// The field `success_action_status`.
+    wanted_status: Option<i32>,
+}
+
+impl StoredForm {
+    /// The answer to a form that redirects nowhere.
+    pub fn answer(&self) -> axum::response::Response {
+        let headers = [("location", &*self.location), ("etag", &*self.etag)];
+        match self.wanted_status {
+            Some(200) => (StatusCode::OK, headers).into_response(),
+            Some(201) => {
+                // S3 gives this answer no namespace.
+                let mut xml = Xml(DECLARATION.to_owned());
+                xml.group("PostResponse", |xml| {
+                    xml.add("Location", &self.location);
+                    xml.add("Bucket", &self.bucket);
+                    xml.add_key(&self.key);
+                    xml.add("ETag", &self.etag);
+                });
+                let kind = [("content-type", "application/xml")];
+                (StatusCode::CREATED, headers, kind, xml.0).into_response()
+            }
+            _ => (StatusCode::NO_CONTENT, headers).into_response(),
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl S3 for Node {
+    /// Answers S3's POST Object, the upload of a file from an HTML form. A form has fields where a PUT has headers, so the fields are
+    /// converted to headers, and then the file is stored like that of a PUT.
+    async fn post_object(&self, request: S3Request<PostObjectInput>) -> Response<PostObjectOutput> {
+        let (mut put, bucket, key) = (Put::default(), &request.input.bucket, &request.input.key);
+        put.path = self.authorize(&request, Role::Writer, bucket, key).await?;
+        self.find(&mut put.path).await?;
+        let location = location(&request, bucket, key);
+        let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
+        let has_condition = request.headers.keys().any(is_condition);
+        let (form, mut headers) = (request.input, HeaderMap::new());
+        // The library does not tell the name of the browser's file. All such uploads would overwrite one file.
+        if form.key.contains("${filename}") {
+            let sentence = "the field key must have the whole name, and no ${filename}";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        let has_condition = has_condition || form.if_match.or(form.if_none_match).is_some();
+        let has_lock =
+            form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
+        let has_encryption =
+            form.server_side_encryption.is_some() || form.sse_customer_algorithm.is_some();
+        if has_condition || has_lock || has_encryption || form.write_offset_bytes.is_some() {
+            let sentence = "a form cannot have a condition, a lock, encryption or an offset. Nothing was stored";
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+        // The library has parsed this date. If the field is missing, the header is empty, and is not kept.
+        let mut expires = Vec::new();
+        let _ = (form.expires).map(|it| it.format(TimestampFormat::HttpDate, &mut expires));
+        set(&mut headers, "expires", expires);
+        for (name, value) in [
+            ("cache-control", form.cache_control),
+            ("content-disposition", form.content_disposition),
+            ("content-encoding", form.content_encoding),
+            ("content-language", form.content_language),
+            ("content-md5", form.content_md5),
+            ("content-type", form.content_type),
+            ("x-amz-acl", form.acl.map(|it| it.as_str().into())),
+            ("x-amz-checksum-crc32", form.checksum_crc32),
+            ("x-amz-checksum-crc32c", form.checksum_crc32c),
+            ("x-amz-checksum-crc64nvme", form.checksum_crc64nvme),
+            ("x-amz-checksum-sha1", form.checksum_sha1),
+            ("x-amz-checksum-sha256", form.checksum_sha256),
+            ("x-amz-tagging", form.tagging),
+        ] {
+            if let Some(value) = value {
+                set_from_client(&mut headers, name, &value)?;
+            }
+        }
+        for (name, value) in form.metadata.into_iter().flatten() {
+            set_from_client(&mut headers, &format!("x-amz-meta-{name}"), &value)?;
+        }
+        check_headers(&headers)?;
+        // The library gives an empty file no length.
+        put.file.size = form.content_length.map_or(0, i64::unsigned_abs);
+        put.file.headers = headers_to_keep(&headers);
+        let body = form.body.map(Body::from).unwrap_or_default();
+        // `Checks` verifies the checksums in the headers. `None`: a form has no HTTP trailers.
+        let (named, _) = self.store(put, body, Checks::new(headers, None)).await?;
+        let etag = format!("\"{}\"", named.etag);
+        let mut response = with_header::<PostObjectOutput>("etag", &etag);
+        // The library writes this into a redirect, and adds no quotes.
+        response.output.e_tag = Some(ETag::Strong(etag.clone()));
+        if let Some(outcome) = request.extensions.get::<FormOutcome>() {
+            let _ = outcome.set(StoredForm {
+                location,
+                bucket: form.bucket,
+                key: form.key,
+                etag,
+                wanted_status: form.success_action_status,
+            });
+        }
+        Ok(response)
+    }
+}
