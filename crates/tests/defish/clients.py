@@ -204,12 +204,14 @@ def conditions():
     assert body(one.get_object(Bucket="one", Key="begun")) == b"new"
     # Of eight who want the lock, one gets it.
     for turn in range(25):
+
         def wants(number, turn=turn):
             try:
                 nodes[number % len(nodes)].put_object(Bucket="one", Key=f"lock{turn}", Body=str(number), IfNoneMatch="*")
                 return number
             except ClientError as error:
                 assert error.response["ResponseMetadata"]["HTTPStatusCode"] == 412, error
+
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
             winners = [it for it in pool.map(wants, range(8)) if it is not None]
         assert len(winners) == 1, winners
