@@ -416,7 +416,8 @@ def signed_headers():
 
 
 def answers_to_uploads():
-    name, address, etag = "a/b #é", sys.argv[1] + "/one/a/b%20%23%C3%A9", f'"{hashlib.md5(b"meow").hexdigest()}"'
+    name = "a/b #é"
+    address, etag = f"{sys.argv[1]}/one/{urllib.parse.quote(name)}", f'"{hashlib.md5(b"meow").hexdigest()}"'
     upload = {"Bucket": "one", "Key": name, "UploadId": one.create_multipart_upload(Bucket="one", Key=name)["UploadId"]}
     assert one.list_parts(**upload)["Initiator"] == one.list_multipart_uploads(Bucket="one")["Uploads"][0]["Initiator"]
     parts = [{"PartNumber": 1, "ETag": one.upload_part(**upload, PartNumber=1, Body=b"")["ETag"]}]
@@ -439,7 +440,7 @@ def access_lists():
     one.put_bucket_acl(Bucket="one", ACL="private")
     refused("NotImplemented", one.put_object_acl, Bucket="one", Key="private", ACL="public-read")
     assert send("PUT", "/one/private?acl=") == send("PUT", "/one/private?acl=", {"x-amz-acl": "private"}, b"<AccessControlPolicy/>") == 501
-    assert send("PUT", "/one/private?x-amz-acl=p%C3%BAblic", presigned=True) == 501
+    assert send("PUT", "/one/private?x-amz-acl=" + urllib.parse.quote("públic"), presigned=True) == 501
     refused("NoSuchKey", one.put_object_acl, Bucket="one", Key="none", ACL="private")
     refused("NoSuchBucket", one.put_bucket_acl, Bucket="none", ACL="private")
     assert body(other.get_object(Bucket="one", Key="private")) == b"mine"
