@@ -462,6 +462,11 @@ where
     };
     Box::pin(async move {
         let mut response = answered.await?;
+        // hyper closes an HTTP/1 connection if an unread body has not arrived whole. Let it decide that before it gets the answer: then it
+        // adds `Connection: close`, and the caller does not send its next request into a closed connection.
+        if call.connection.has_unread_body.load(Relaxed) {
+            tokio::task::yield_now().await;
+        }
         error_format.translate(response.headers_mut());
         Ok(response.map(|body| AnswerBody::new(body, call, error_format)))
     })

@@ -64,6 +64,29 @@ async fn a_caller_that_is_still_sending_gets_its_refusal() {
     assert!(answer.starts_with("HTTP/1.1 405"), "{answer}");
 }
 
+#[tokio::test]
+async fn an_early_refusal_says_whether_the_connection_closes() {
+    let (_port, address) = web(Limits::default()).await;
+    for (rest, closes) in [
+        ("Content-Length: 4\r\n\r\nbody", false),
+        ("Content-Length: 4\r\n\r\nbo", true),
+        ("Content-Length: 4\r\nExpect: 100-continue\r\n\r\n", true),
+        ("Transfer-Encoding: chunked\r\n\r\n2\r\nbo\r\n", true),
+    ] {
+        let mut stream = dial(2, address).await;
+        let request = format!("POST /large HTTP/1.1\r\nHost: x\r\n{rest}");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
+        }
+        assert_eq!(head.contains("connection: close"), closes, "{rest:?}");
+        if !closes {
+            ask(&mut stream).await.unwrap();
+        }
+    }
+}
+
 fn few(connections: usize) -> Limits {
     Limits {
         connections,
