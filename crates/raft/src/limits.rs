@@ -237,6 +237,10 @@ pub const SESSION_SWEEPS: u32 = 10;
 /// The leader looks for idle sessions at most this often.
 pub const SESSION_SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
+/// While the session table is nearly full, the leader searches it after each batch of entries. It pauses for this time after a search
+/// that has found no session to end.
+pub const SESSION_SWEEP_PAUSE: Duration = Duration::from_millis(50);
+
 /// When too many sessions are open, the leader proposes to end some. After this time it looks for more of them, even if
 /// the first proposals have no answer.
 pub const END_PATIENCE: Duration = Duration::from_secs(5);
@@ -306,7 +310,8 @@ pub const SNAPSHOT_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes of one chunk of a state machine's snapshot.
 pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 64 << 20;
 
-/// A state machine that has received all chunks of a snapshot must answer within this time.
+/// A state machine that is given a snapshot must take each chunk within this time, and answer within it after the last one. It may
+/// wait for a slow disk in the middle, and after a timeout the restore begins anew.
 pub const RESTORE_DEADLINE: Duration = Duration::from_secs(600);
 
 /// The longest wait for a snapshot that a client may ask for: writing a large state takes long.

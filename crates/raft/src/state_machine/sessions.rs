@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout_at};
 use wire::task::JoinHandle;
 
-use crate::limits::{END_PATIENCE, SESSION_SWEEP_INTERVAL, SESSION_SWEEPS};
+use crate::limits::{END_PATIENCE, SESSION_SWEEP_INTERVAL, SESSION_SWEEP_PAUSE, SESSION_SWEEPS};
 use crate::say;
 use crate::shared::DaemonState;
 use crate::shared::inbox::Ask;
@@ -27,7 +27,7 @@ pub fn sweeps(shared: &DaemonState) -> Interval {
 }
 
 /// On the leader, proposes log entries that expire idle client sessions. `commits` has the session table. `pending` is the task that
-/// waits for the proposals of the previous call: while it runs, no new ones are made, to avoid duplicates.
+/// waits for the proposals of the previous call, or for [`SESSION_SWEEP_PAUSE`] if it made none. While that task runs, this does nothing.
 pub async fn end_unused(
     shared: &Arc<DaemonState>,
     commits: &Commits,
@@ -49,6 +49,7 @@ pub async fn end_unused(
     };
     let unused = commits.unused_sessions(now, shared.config.session_timeout);
     if unused.is_empty() {
+        *pending = Some(wire::task::spawn(tokio::time::sleep(SESSION_SWEEP_PAUSE)));
         return;
     }
     // While the session table is nearly full, sessions are expired too often to log it.

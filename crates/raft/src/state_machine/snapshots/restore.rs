@@ -8,7 +8,7 @@ use wire::state_machine as machine;
 use wire::task::spawn_blocking;
 
 use super::Snapshots;
-use crate::limits::{RESTORE_DEADLINE, SNAPSHOT_PART_DEADLINE, SNAPSHOT_PARTS};
+use crate::limits::{RESTORE_DEADLINE, SNAPSHOT_PARTS};
 use crate::net;
 use crate::state_machine::connection::Connection;
 
@@ -41,18 +41,14 @@ impl Snapshots {
         tokio::pin!(call);
         let mut all_sent = false;
         let call_result = loop {
-            // After the last chunk, the state machine may need much longer to load the state and reply.
-            let (what, time_limit) = match all_sent {
-                true => ("all of it", RESTORE_DEADLINE),
-                false => ("a chunk of it", SNAPSHOT_PART_DEADLINE),
-            };
             tokio::select! {
                 call_result = &mut call => break call_result,
                 // Each chunk restarts the loop, and so the timeout. After the last one the thread drops `progress`, and this gives an
                 // error.
                 progressed = chunk_sent.changed(), if !all_sent => all_sent = progressed.is_err(),
-                () = tokio::time::sleep(time_limit) => {
-                    return Err(format!("{what} took longer than {} s", time_limit.as_secs()));
+                () = tokio::time::sleep(RESTORE_DEADLINE) => {
+                    let what = if all_sent { "all of it" } else { "a chunk of it" };
+                    return Err(format!("{what} took longer than {} s", RESTORE_DEADLINE.as_secs()));
                 }
             }
         };
