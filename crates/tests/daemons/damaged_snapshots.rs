@@ -76,6 +76,25 @@ fn a_node_that_needs_its_damaged_snapshot_fetches_another() {
     assert!(log.contains("received from"), "no other was fetched");
 }
 
+#[test]
+fn the_alarm_about_an_older_snapshot_ends_although_nobody_writes() {
+    let (mut cluster, leader, other) = three();
+    write(&cluster, leader, 0..200);
+    cluster.eventually("it has a snapshot", SOON, |cluster| {
+        (cluster.status(other)?.snapshot_index > 0).then_some(())
+    });
+    cluster.kill(other);
+    let older = format!("snapshot-{0:016x}-{0:016x}", 1);
+    let older = newest_snapshot(&cluster, other).with_file_name(older);
+    std::fs::write(&older, "damaged").unwrap();
+    // A new snapshot would end the alarm, too.
+    cluster.set("LEEKY_SNAPSHOT_BYTES", "100000000");
+    cluster.start(other);
+    is_level(&cluster, leader, other);
+    let log = cluster.log(other, Process::Raft);
+    assert!(log.contains("is damaged, and ignored") && !older.exists());
+}
+
 /// Nobody writes, and what the others have ends before the damaged one: they take another for who asks.
 #[test]
 fn what_is_newer_than_all_others_is_fetched_although_nobody_writes() {

@@ -272,6 +272,10 @@ impl Snapshots {
         if let Ok(Err(failure)) = removed {
             say!(warn, "SNAPSHOT-X", "an old snapshot stays: {failure}");
         }
+        // A damaged file that was older than the newest snapshot is gone now, and nothing has to replace it.
+        if self.store.damaged().is_empty() {
+            self.shared.alarm(DAMAGE_ALARM, None);
+        }
     }
 
     /// Removes older snapshots, and tells the core that it may shorten the log.
