@@ -1,6 +1,7 @@
 //! The steps that each node takes by itself while its cluster becomes a secure one. [`crate::clients::securing`] lists all steps,
 //! and has those that the leader takes when it is asked.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -217,7 +218,7 @@ async fn end_plain_text(shared: &DaemonState, began: Instant) {
 /// until the cluster exists and has the token, and then removes the file. Without such a file it does nothing.
 pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let file = shared.config.data_dir.join(FIRST_FILE);
-    let Some(encoded) = retry_on_first_token(&shared, "read", || std::fs::read(&file)).await else {
+    let Some(encoded) = retry_on_first_token(&shared, &file, "read", std::fs::read).await else {
         return;
     };
     // An empty file decodes, too, but has no secret.
@@ -241,19 +242,19 @@ pub async fn make_first_token(shared: Arc<DaemonState>, clients: Arc<ClientServi
         tracing::debug!("no first join token yet: {}", status.message());
         sleep(CERTIFY_PAUSE).await;
     }
-    retry_on_first_token(&shared, "remove", || std::fs::remove_file(&file)).await;
+    retry_on_first_token(&shared, &file, "remove", std::fs::remove_file).await;
 }
 
 /// Repeats an `attempt` on the file of the first token until it succeeds, or the file is gone (`None`). Meanwhile an alarm names the
 /// `action`, because a leader refuses all tokens while it has that file.
-async fn retry_on_first_token<T>(
+async fn retry_on_first_token<'a, T>(
     shared: &DaemonState,
+    file: &'a Path,
     action: &str,
-    attempt: impl Fn() -> std::io::Result<T>,
+    attempt: impl Fn(&'a Path) -> std::io::Result<T>,
 ) -> Option<T> {
-    let file = shared.config.data_dir.join(FIRST_FILE);
     loop {
-        match attempt() {
+        match attempt(file) {
             Err(error) if file.exists() => {
                 let sentence = format!(
                     "cannot {action} {}: {error}. No node can join while this one leads: let it read and remove that file",
