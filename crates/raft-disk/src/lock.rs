@@ -1,7 +1,7 @@
 //! One daemon for one data directory.
 
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, StorageFull};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -76,7 +76,11 @@ impl DirectoryLock {
         }
         file.set_len(0).map_err(failure("write"))?;
         file.seek(SeekFrom::Start(0)).map_err(failure("write"))?;
-        writeln!(file, "{}", std::process::id()).map_err(failure("write"))?;
+        match writeln!(file, "{}", std::process::id()) {
+            // The id is only for messages, and the caller may need the lock to make room.
+            Err(error) if error.kind() == StorageFull => {}
+            written => written.map_err(failure("write"))?,
+        }
         for directory in [directory, parent_of(directory)] {
             match sync_directory(directory) {
                 // The last holder could not sync it either: it belongs to somebody else, or to a read-only image.

@@ -72,7 +72,7 @@ use bytes::Bytes;
 
 pub use in_memory::InMemory;
 #[doc(hidden)]
-pub use storage::{EachItem, PART_BYTES, Source, retired_node_id};
+pub use storage::{EachItem, PART_BYTES, Source, remove_leftovers, retired_node_id};
 pub use storage::{Reader, Stored, wait_for_room};
 
 use crate::{Entry, Event, Filter, Outcome, StorageError};

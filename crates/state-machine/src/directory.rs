@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use raft_disk::{DirectoryLock, Disk as _, LockError, RealDisk};
 use state_machine_sdk::bound_node_id;
-use state_machine_sdk::stored::{Stored, retired_node_id};
+use state_machine_sdk::stored::{self, Stored, retired_node_id};
 use tracing::{info, warn};
 
 use crate::storage;
@@ -20,6 +20,13 @@ const STORE_FOLDER: &str = "state";
 
 /// How many digits of a retired node_id are in the name of its folder.
 const RETIRED_DIGITS: usize = 8;
+
+/// Waits until the disk of `data_dir` has room for a start. First it frees what a crash of the store has left there.
+pub fn wait_for_room(data_dir: &Path) {
+    let folder = data_dir.join(FOLDER);
+    stored::remove_leftovers(&folder, &folder.join(STORE_FOLDER));
+    stored::wait_for_room(data_dir);
+}
 
 /// Creates, locks and opens the state machine's folder in `data_dir`.
 ///

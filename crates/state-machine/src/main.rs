@@ -7,7 +7,6 @@ use anyhow::Context;
 use clap::Parser;
 use config::{Config, LogFormat};
 use state_machine::directory;
-use state_machine_sdk::stored::wait_for_room;
 use state_machine_sdk::{Limits, Listen, ProcessGroup, Volatile, serve, termination};
 use tokio::task::spawn_blocking;
 
@@ -104,7 +103,7 @@ async fn open_and_serve(config: &Config, verb: Option<Verb>) -> anyhow::Result<(
     tokio::pin!(termination);
     // Wait until the disk has free space. On a full disk, the start would fail again and again.
     let data_dir = config.data_dir.clone();
-    let room = spawn_blocking(move || wait_for_room(&data_dir));
+    let room = spawn_blocking(move || directory::wait_for_room(&data_dir));
     tokio::select! {
         waited = room => waited?,
         () = &mut termination => return Ok(()),

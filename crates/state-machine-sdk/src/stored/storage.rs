@@ -31,7 +31,7 @@ use crate::{
     DurableStateMachine, Filter, Finish, Outcome, Snapshot, SnapshotWork, StorageError,
     TransactionWork, TransferError, bound_node_id,
 };
-use files::{Files, sync_folder, with_path};
+use files::{Files, LIST, sync_folder, with_path};
 use frame::{CHANGE_BYTES, Frame, changes};
 use new_state::NewState;
 use part::Part;
@@ -148,9 +148,23 @@ fn wait_for_bytes(disk: &dyn Disk, bytes: u64) {
     }
 }
 
-/// Makes and locks a folder, when its disk has room for a start.
-fn lock(folder: &Path) -> Result<(RealDisk, DirectoryLock), StorageError> {
+/// If the disk is full, removes the data files that a crash has left in the folder `state`: they may be what fills it. `home` is the
+/// folder that the owner of the state locks. If this fails, the caller still waits for room, and says so in the log.
+#[doc(hidden)]
+pub fn remove_leftovers(home: &Path, state: &Path) {
+    if state.join(LIST).exists()
+        && let Ok(disk) = RealDisk::open(state)
+        && check_room(&disk, 0).is_err()
+        && let Ok(_lock) = DirectoryLock::acquire(home)
+    {
+        let _ = Files::open(Arc::new(disk));
+    }
+}
+
+/// Makes and locks a folder, when its disk has room for a start. The data files are in `state`.
+fn lock(folder: &Path, state: &Path) -> Result<(RealDisk, DirectoryLock), StorageError> {
     let disk = RealDisk::open(folder).map_err(StorageError::new)?;
+    remove_leftovers(folder, state);
     wait_for_bytes(&disk, 0);
     let lock = DirectoryLock::acquire(folder).map_err(StorageError::new)?;
     Ok((disk, lock))
@@ -217,7 +231,7 @@ impl Stored {
     /// # Errors
     /// When another process uses the folder, or the files cannot be created, written or read.
     pub fn open(folder: impl AsRef<Path>, program: impl Program) -> Result<Self, StorageError> {
-        let (disk, lock) = lock(folder.as_ref())?;
+        let (disk, lock) = lock(folder.as_ref(), folder.as_ref())?;
         let opened = Self::open_on_disk(Arc::new(disk), Box::new(program), PART_BYTES, None)?;
         Ok(opened.locked_by(lock))
     }
@@ -241,7 +255,7 @@ impl Stored {
     pub fn of_node(data: impl AsRef<Path>, program: impl Program) -> Result<Self, StorageError> {
         let data = data.as_ref();
         let home = data.join("state-machine");
-        let (disk, lock) = lock(&home)?;
+        let (disk, lock) = lock(&home, &home.join(STATE))?;
         let open = |program| {
             let disk = RealDisk::open(home.join(STATE)).map_err(StorageError::new)?;
             // `PART_BYTES` is the size of a full data file while the state is small. `None`: there is no other storage to copy from.

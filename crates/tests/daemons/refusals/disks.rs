@@ -368,6 +368,29 @@ fn a_full_disk_refuses_writes_and_goes_on_when_there_is_room() {
     drop(cluster);
 }
 
+/// A crash in the middle of a restore leaves such a file.
+#[test]
+fn a_state_machine_starts_on_a_disk_that_its_own_leftovers_fill() {
+    let Some((mounts, mut cluster)) = with_small_disks(1, &[1], "size=64m") else {
+        return;
+    };
+    let [disk] = &mounts[..] else { unreachable!() };
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    cluster.put(1, "PUT kept safe").unwrap();
+    cluster.kill_process(1, Process::StateMachine);
+    // Not even the lock file keeps a block.
+    std::fs::write(disk.path().join("state-machine/lock"), "").unwrap();
+    disk.fill_up();
+    let leftover = disk.path().join("state-machine/state/part-1000");
+    std::fs::rename(disk.path().join("ballast"), leftover).unwrap();
+    cluster.start_process(1, Process::StateMachine);
+    cluster.eventually("it serves", SOON, |cluster| {
+        (cluster.query(1, "GET kept", false).ok()?.data == "safe").then_some(())
+    });
+    drop(cluster);
+}
+
 /// The log has taken an entry, and then others fill the disk: it cannot be applied. What was applied can be read.
 #[test]
 fn a_state_machine_without_room_answers_what_it_has() {

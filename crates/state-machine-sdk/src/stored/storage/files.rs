@@ -12,7 +12,7 @@ use crate::StorageError;
 use crc32c::crc32c;
 use raft_disk::{Disk, read_small, replace};
 
-const LIST: &str = "list";
+pub(super) const LIST: &str = "list";
 
 /// The list: this, the number of the first part, the number after that of the last one, and a checksum, in 4 bytes each.
 const MAGIC: &[u8; 16] = b"leeky-kv-list-1\n";
