@@ -455,6 +455,16 @@ fn a_caller_from_another_machine_needs_a_credential() {
             assert!(answer.is_err() && is_refused, "{path}: {answer:?}");
         }
     }
+
+    // On the machine of node 1, only the other nodes ask for a credential.
+    let ip = cluster.node(1).ip;
+    let words = format!("route add local {ip} dev lo src {ip} table local");
+    let routed = Command::new("ip").args(words.split(' ')).status();
+    assert!(routed.unwrap().success());
+    let own = cluster.address(1).to_string();
+    let warns = |words: &[&str]| succeeds(&cluster, words).contains("their alarms are not shown");
+    assert!(warns(&["status", "--endpoints", &own]));
+    assert!(!warns(&["status", "--credentials", "shop.pem"]));
 }
 
 /// All calls of a service between nodes and clients, as the contract has them: "Raft/Status". Empty: of all services.

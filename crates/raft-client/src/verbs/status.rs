@@ -66,6 +66,13 @@ fn table(survey: &Survey) -> String {
             "This cluster is open: whoever reaches its nodes over the network may do everything.\n",
         );
     }
+    // Of the nodes that have not answered, only those that have denied access have a role.
+    let has_refused = |row: &NodeRow| !row.answered && !row.role.is_empty();
+    if survey.nodes.iter().any(has_refused) {
+        text.push_str(
+            "Some nodes refuse this client, so their alarms are not shown: see --credentials.\n",
+        );
+    }
     for alarm in &survey.alarms {
         let _ = writeln!(text, "[ALARM] {alarm}");
     }
