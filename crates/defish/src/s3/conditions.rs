@@ -22,27 +22,34 @@ pub struct Conditions<'a> {
     if_modified_since: Option<&'a str>,
     /// The file is the source of a server-side copy.
     is_source: bool,
+    /// The parameters of the request. A cache replaces its headers with those of a 304, so these need the same overrides as a 200.
+    params: &'a [(String, String)],
 }
 
 impl<'a> Conditions<'a> {
     /// The conditions on the file in the request's path.
     pub fn of(request: &'a Request) -> Self {
-        Self::read(|name| request.header(name), false)
+        Self::read(request, |name| request.header(name), false)
     }
 
     /// The conditions on the source of a server-side copy.
     pub fn of_source(request: &'a Request) -> Self {
         let header = |name: &str| request.header(&format!("x-amz-copy-source-{name}"));
-        Self::read(header, true)
+        Self::read(request, header, true)
     }
 
-    fn read(header: impl Fn(&str) -> Option<&'a str>, is_source: bool) -> Self {
+    fn read(
+        request: &'a Request,
+        header: impl Fn(&str) -> Option<&'a str>,
+        is_source: bool,
+    ) -> Self {
         Conditions {
             if_match: header("if-match"),
             if_none_match: header("if-none-match"),
             if_unmodified_since: header("if-unmodified-since"),
             if_modified_since: header("if-modified-since"),
             is_source,
+            params: &request.params,
         }
     }
 
@@ -74,7 +81,7 @@ impl<'a> Conditions<'a> {
         }
         if client_has_it {
             let mut not_modified = s3_error!(NotModified);
-            not_modified.set_headers(describe(file));
+            not_modified.set_headers(describe(file, self.params));
             return Err(not_modified);
         }
         Ok(())

@@ -6,7 +6,7 @@ use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 
 use super::checks::as_header;
 use super::conditions::Conditions;
-use super::headers::{STORED_HEADERS, checksums, describe, set};
+use super::headers::{checksums, describe, set};
 use super::request::{Request, Response};
 use crate::{index::IndexError, node::Node, reading::Reading};
 
@@ -30,16 +30,9 @@ impl Node {
 
     /// Answers a GET or a HEAD of a file, or of some of its bytes. Both have the same headers, and a GET also has the bytes.
     pub async fn get_file(&self, request: &Request, path: &Path, found: Found) -> Response {
-        let reading = self.begin_reading(path, found, Conditions::of(request));
-        let mut reading = reading.map_err(|mut error| {
-            // Only a 304 has headers. A cache replaces its own with them, so they must be those of a 200.
-            if let Some(headers) = error.headers().cloned() {
-                error.set_headers(with_overrides(request, headers));
-            }
-            error
-        })?;
+        let mut reading = self.begin_reading(path, found, Conditions::of(request))?;
         // The file's metadata: ETag, date, content type and so on.
-        let mut headers = describe(&reading.file);
+        let mut headers = describe(&reading.file, &request.params);
         // Narrows `reading.range` if the request has a `Range` header or a `partNumber`.
         let is_partial = self
             .select_bytes(request, &mut reading, &mut headers)
@@ -51,8 +44,7 @@ impl Node {
             let range = format!("bytes {start}-{}/{size}", end.saturating_sub(1));
             set(&mut headers, "content-range", range);
         }
-        let mut response =
-            S3Response::with_headers(Body::empty(), with_overrides(request, headers));
+        let mut response = S3Response::with_headers(Body::empty(), headers);
         if request.http.method == Method::GET {
             response.status = is_partial.then_some(StatusCode::PARTIAL_CONTENT);
             request.wait_for_turn(size).await?;
@@ -108,17 +100,6 @@ impl Node {
         }
         Ok(is_partial)
     }
-}
-
-/// A parameter such as `response-content-type=text/plain` overrides one of the standard headers that a file can have.
-fn with_overrides(request: &Request, mut headers: HeaderMap) -> HeaderMap {
-    for (name, value) in &request.params {
-        let name = name.strip_prefix("response-").unwrap_or_default();
-        if STORED_HEADERS.contains(&name) {
-            set(&mut headers, name, value);
-        }
-    }
-    headers
 }
 
 /// The answer 416 to a range that a file of this size does not have.

@@ -8,9 +8,10 @@ use defish_core::model::Role;
 use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
 use s3s::{Body, S3, S3Request, s3_error};
 
-use super::headers::{headers_to_keep, location, set, set_from_client, with_header};
+use super::headers::{headers_to_keep, set, set_from_client, with_header};
+use super::request::{Response, location};
 use super::xml::{DECLARATION, Xml};
-use super::{checks::Checks, request::Response, storing::Put, unsupported::check_headers};
+use super::{checks::Checks, storing::Put, unsupported::check_headers};
 use crate::node::Node;
 
 /// An extension of the request, in which `post_object` reports the file that it has stored.

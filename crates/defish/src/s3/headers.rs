@@ -6,12 +6,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use defish_core::model::{File, Headers};
 use httpdate::fmt_http_date;
-use percent_encoding::utf8_percent_encode;
-use s3s::{S3Request, S3Response, S3Result, s3_error};
+use s3s::{S3Response, S3Result, s3_error};
 
-use super::UNRESERVED;
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
-use crate::secure::is_plain_text;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
 pub const STORED_HEADERS: [&str; 6] = [
@@ -46,17 +43,6 @@ pub fn set_from_client(headers: &mut HeaderMap, name: &str, text: &str) -> S3Res
     Ok(())
 }
 
-/// The address at which the sender of `request` can read a file. Applications save it after an upload.
-pub fn location<T>(request: &S3Request<T>, bucket: &str, key: &str) -> String {
-    let header = |name| request.headers.get(name).and_then(|it| it.to_str().ok());
-    // The client may speak TLS with a load balancer.
-    let has_tls =
-        !is_plain_text(&request.extensions) || header("x-forwarded-proto") == Some("https");
-    let scheme = if has_tls { "https" } else { "http" };
-    let origin = header("host").map_or(String::new(), |host| format!("{scheme}://{host}"));
-    format!("{origin}/{bucket}/{}", utf8_percent_encode(key, UNRESERVED))
-}
-
 /// An answer with one header and no body.
 pub fn with_header<T: Default>(name: &str, value: impl AsRef<[u8]>) -> S3Response<T> {
     let mut response = S3Response::new(T::default());
@@ -89,7 +75,9 @@ pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
 }
 
 /// The headers that describe a file to its readers. Its checksums are not among them: readers must ask for those.
-pub fn describe(file: &File) -> HeaderMap {
+///
+/// Of the request's `params`, one such as `response-content-type=text/plain` overrides a standard header.
+pub fn describe(file: &File, params: &[(String, String)]) -> HeaderMap {
     let (mut headers, modified) = (HeaderMap::new(), fmt_http_date(whole_seconds(file.date)));
     set(&mut headers, "accept-ranges", "bytes");
     set(&mut headers, "content-type", "binary/octet-stream");
@@ -97,6 +85,12 @@ pub fn describe(file: &File) -> HeaderMap {
     set(&mut headers, "last-modified", modified);
     for (name, value) in &file.headers {
         if !name.starts_with(CHECKSUM_PREFIX) {
+            set(&mut headers, name, value);
+        }
+    }
+    for (name, value) in params {
+        let name = name.strip_prefix("response-").unwrap_or_default();
+        if STORED_HEADERS.contains(&name) {
             set(&mut headers, name, value);
         }
     }

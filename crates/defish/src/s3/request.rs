@@ -10,13 +10,14 @@ use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
 use futures_util::FutureExt as _;
 use http_body_util::LengthLimitError;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
 use super::storing::body_broke_off;
-use super::{access::check_unambiguous, presigned::check_presigned};
+use super::{UNRESERVED, access::check_unambiguous, presigned::check_presigned};
+use crate::secure::is_plain_text;
 
 /// The largest request in XML: 10,000 parts of an upload take less.
 const XML_BYTES_MAX: usize = 4 << 20;
@@ -193,6 +194,17 @@ pub fn split_path(path: &str) -> (String, String) {
     let path = path.strip_prefix('/').unwrap_or(&path);
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     (bucket.to_owned(), key.to_owned())
+}
+
+/// The address at which the sender of `request` can read a file. Applications save it after an upload.
+pub fn location<T>(request: &S3Request<T>, bucket: &str, key: &str) -> String {
+    let header = |name| request.headers.get(name).and_then(|it| it.to_str().ok());
+    // The client may speak TLS with a load balancer.
+    let has_tls =
+        !is_plain_text(&request.extensions) || header("x-forwarded-proto") == Some("https");
+    let scheme = if has_tls { "https" } else { "http" };
+    let origin = header("host").map_or(String::new(), |host| format!("{scheme}://{host}"));
+    format!("{origin}/{bucket}/{}", utf8_percent_encode(key, UNRESERVED))
 }
 
 /// The id of an upload as clients write it.

@@ -14,8 +14,8 @@ use super::checks::{
     CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
 };
 use super::conditions::Conditions;
-use super::headers::{checksums, headers_to_keep, location, set};
-use super::request::{Request, Response, upload_id};
+use super::headers::{checksums, headers_to_keep, set};
+use super::request::{Request, Response, location, upload_id};
 use super::xml::Xml;
 use crate::{hex, node::Node};
 
