@@ -1,12 +1,12 @@
 //! One daemon for one data directory.
 
 use std::fs::{File, TryLockError};
-use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, StorageFull};
+use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::disk::DiskError;
+use crate::disk::{DiskError, is_full};
 use crate::real::{open_to_lock, parent_of, sync_directory};
 
 /// Name of the file.
@@ -78,7 +78,7 @@ impl DirectoryLock {
         file.seek(SeekFrom::Start(0)).map_err(failure("write"))?;
         match writeln!(file, "{}", std::process::id()) {
             // The id is only for messages, and the caller may need the lock to make room.
-            Err(error) if error.kind() == StorageFull => {}
+            Err(error) if is_full(&error) => {}
             written => written.map_err(failure("write"))?,
         }
         for directory in [directory, parent_of(directory)] {
