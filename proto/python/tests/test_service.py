@@ -405,6 +405,33 @@ def test_the_log_of_sqlite_shrinks_after_a_large_restore(tmp_path):
     new.stop()
 
 
+@pytest.mark.parametrize(
+    "columns",
+    [
+        "a CHECK (a > CURRENT_TIMESTAMP)",
+        "a CHECK (a > datetime('now'))",
+        "a CHECK (size(a) > 0)",
+        "a, b AS (size(a)) NOT NULL",
+        "a COLLATE same UNIQUE",
+    ],
+)
+def test_a_schema_that_needs_the_clock_or_functions_of_the_program_is_restored(tmp_path, columns):
+    class Checked(Scripts):
+        @command
+        def fill(self):
+            self.db.create_function("size", 1, len, deterministic=True)
+            self.db.create_collation("same", lambda *_: 0)
+            self.db.executescript(f"CREATE TABLE t (id, {columns}); INSERT INTO t (id, a) VALUES (7, '2001-01-01')")
+
+    old, new = OnDisk(Checked, tmp_path / "old"), OnDisk(Checked, tmp_path / "new")
+    assert kinds_of(old, b'["fill"]') == [OK]
+    with new.scratch() as file:
+        file.writelines(old.snapshot())
+        file.flush()
+        new.switch(new.read(file), 1, 1)
+    assert new.query(b'["ids","t"]') == (OK, b"[7]")
+
+
 def test_a_schema_that_comes_too_late_is_named(tmp_path, capfd):
     machine = OnDisk(Stored, tmp_path)
     machine.db.close()
@@ -554,6 +581,10 @@ def test_sqlite_warns_once_where_it_differs_from_plain_sqlite3(tmp_path, capfd):
     assert "takes nothing back" in warning_for(twice)
     assert warning_for(twice) == ""
     assert machine.query(b'["ids","parents"]') == (OK, b"[1,2,3]")
+    assert warning_for(b"CREATE TABLE old (x); ALTER TABLE old RENAME TO new") == ""
+    assert "in `temp`" in warning_for(b"CREATE TABLE temp.only_here (x)")
+    machine.db.row_factory = None
+    assert "row_factory" in warning_for(b"SELECT 1")
 
 
 def run_python(program, *options, **environment):

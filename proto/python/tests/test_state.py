@@ -21,6 +21,7 @@ from datetime import datetime, timedelta, timezone
 from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -395,6 +396,47 @@ def test_dates_are_in_snapshots_and_in_utc():
     for found in (copied["list"], runner.machine.program.list):
         assert found == dates
         assert [date.tzinfo for date in found] == [timezone.utc, timezone.utc, None]
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "\ud83d" + "\ude00",  # the halves of an emoji, as two characters
+        datetime(2026, 10, 25, 2, 30, fold=1),
+        datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")),  # an hour that comes twice
+        ("room", datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    ],
+)
+def test_a_snapshot_does_not_change_keys(key):
+    runner = Runner()
+    assert runner.run(lambda program: setattr(program, "dict", {key: {key}}))[0] == OK
+    copied = state.read(runner.state(), runner.machine.methods.resolve)["dict"]
+    assert key in copied[key]
+    assert repr(copied) == repr(runner.machine.program.dict)
+
+
+@pytest.mark.parametrize("zone", [b"Nowhere", b"London"])
+def test_a_date_keeps_its_moment_on_a_machine_with_other_time_zones(zone):
+    date = datetime(2026, 12, 24, tzinfo=ZoneInfo("Europe/Berlin"))
+    text = b"".join(state.write({"date": date})).replace(b"Berlin", zone)
+    assert state.read(text, Runner().machine.methods.resolve) == {"date": date}
+
+
+@dataclasses.dataclass
+class Task:
+    is_done: bool = dataclasses.field(default=False, init=False)
+
+
+def test_a_snapshot_adds_no_attribute_to_an_object():
+    copied = state.read(b"".join(state.write({"task": Task()})), lambda _name: Task)
+    assert vars(copied["task"]) == vars(Task())
+
+
+def test_a_refusal_may_name_an_object_that_is_taken_back():
+    def refuse(_program):
+        raise Refused(Job("second"))
+
+    assert Runner().run(refuse)[0] == REJECTED
 
 
 def test_a_damaged_snapshot_raises_and_changes_nothing():

@@ -11,6 +11,7 @@ import json
 import sys
 import traceback
 from collections.abc import MutableSequence, Sequence
+from contextlib import suppress
 from typing import Any, Callable, NamedTuple, TypeVar, overload
 
 from . import alike, state, values
@@ -384,7 +385,10 @@ def call(program: Replicated, methods: Methods, kind: str, text: bytes) -> bytes
 def sentence(error: BaseException, what: str) -> bytes:
     """What the caller is told. The traceback goes to standard error, unless the program has refused the call."""
     if isinstance(error, Refused):
-        return str(error).encode("utf-8", "replace")
+        # This may run code of the author, on objects whose attributes were just taken back. A failure must not end
+        # the process.
+        with suppress(Exception):
+            return str(error).encode("utf-8", "replace")
     report(error, what)
     # No text of the exception: it may be another one with another version of Python.
     return (

@@ -40,7 +40,7 @@ CALLS_MAX = 32
 #: Bytes of a snapshot in one message.
 CHUNK_BYTES = 1 << 20
 
-#: So often an empty chunk says that the next one is being written. After 10 s of silence the daemon gives up.
+#: So often an empty chunk says that the next one is being written. Older daemons give up after 10 s of silence.
 SNAPSHOT_SIGN_SECONDS = 3.0
 
 #: After the order to end, how long the last answers may take.

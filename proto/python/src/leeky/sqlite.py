@@ -115,7 +115,10 @@ class Database(sqlite3.Connection):
         marks = ", ".join("?" * len(values))
         return self._dates.execute(f"SELECT {name}({marks})", values).fetchone()[0]
 
-    def _authorize(self, action: int, first: str | None, *_rest: Any) -> int:
+    def _authorize(self, action: int, first: str | None, _second: Any, database: str | None, _trigger: Any) -> int:
+        # For `CREATE TABLE temp.x`, SQLite reports none of the actions that are refused below.
+        if action == sqlite3.SQLITE_INSERT and database == "temp":
+            self._warnings.add("no snapshot has what is in `temp`: nodes will differ unless the same call drops it")
         # What is temporary, and so in no snapshot.
         # PRAGMA, BEGIN and the like, ATTACH, DETACH, SAVEPOINT; and the package's own tables.
         is_reserved = action in (3, 4, 5, 6, 19, 22, 24, 25, 32) or (first or "").startswith("leeky_")
@@ -173,10 +176,12 @@ class Database(sqlite3.Connection):
         return False
 
     def _print_warnings(self) -> None:
-        """Tell the author once of each difference from a plain connection that a command has met.
+        """Tell the author once of each use of this connection that is probably a mistake.
 
-        The differences must stay: all versions of this package must make the same state from the same log.
+        None can be refused or corrected: all versions of this package must make the same state from the same log.
         """
+        if self.row_factory is not sqlite3.Row or self.text_factory is not str:
+            self._warnings.add("a restart resets row_factory and text_factory, so nodes may differ: set them back")
         for text in sorted(self._warnings - self._printed):
             self._printed.add(text)
             with suppress(OSError):  # The log may be full or closed.
@@ -516,7 +521,7 @@ class OnDisk(Machine):
 
     def read(self, snapshot: IO[bytes]) -> sqlite3.Connection:
         new = _connect(snapshot.name)
-        if new.execute("PRAGMA quick_check").fetchone()[0] != "ok":
+        if _is_damaged(new):
             raise ValueError("the database in it is damaged")
         _complete(new.execute)
         return new
@@ -535,6 +540,18 @@ class OnDisk(Machine):
 def _connect(path: str | Path) -> sqlite3.Connection:
     # For snapshots: any thread may use it, and Python begins no transaction by itself.
     return sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+
+
+def _is_damaged(database: sqlite3.Connection) -> bool:
+    """Check the database of a snapshot, as far as that needs neither the functions of the program nor its clock."""
+    database.execute("PRAGMA ignore_check_constraints = ON")
+    try:
+        return bool(database.execute("PRAGMA quick_check").fetchone()[0] != "ok")
+    except sqlite3.OperationalError as error:
+        # A generated column or an index needs them. The checksums of the snapshot have shown that it has arrived whole.
+        if str(error).startswith(("unknown function", "no such function", "no such collation")):
+            return False
+        raise
 
 
 def _complete(execute: Callable[[str], Any]) -> None:

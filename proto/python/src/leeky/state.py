@@ -23,6 +23,7 @@ from functools import cache, cached_property
 from logging import Logger
 from types import MemberDescriptorType, ModuleType
 from typing import Any, Callable, NoReturn
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from .errors import Refused
 
@@ -715,7 +716,12 @@ _DECIMAL_BITS_MAX = 4096
 #: So many values are written at once.
 _VALUES_PER_PIECE = 20_000
 
-_encode = json.JSONEncoder(separators=(",", ":")).encode
+_encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
+def to_json(value: Any) -> bytes:
+    """Write JSON in which every text stays the same. As escapes, two surrogates would be read as one character."""
+    return _encode(value).encode("utf-8", "surrogatepass")
 
 
 def write(state: dict[str, Any]) -> Iterator[bytes]:
@@ -734,7 +740,7 @@ def write(state: dict[str, Any]) -> Iterator[bytes]:
         if kind is bytes:
             return ["bytes", base64.b64encode(value).decode()]
         if kind is datetime:
-            return ["datetime", value.isoformat()]
+            return ["datetime", *_write_date(value)]
         if kind in _LEAVES:
             return value
         if kind is tuple:
@@ -745,11 +751,11 @@ def write(state: dict[str, Any]) -> Iterator[bytes]:
         return [numbers[id(value)]]
 
     lines: list[Any] = []
-    before, count = "[", 0
+    before, count = b"[", 0
     for container in containers:
         if count > _VALUES_PER_PIECE:
-            yield (before + _encode(lines)[1:-1]).encode()
-            before, count = ",", 0
+            yield before + to_json(lines)[1:-1]
+            before, count = b",", 0
             lines.clear()
         kind = type(container)
         if kind is StateList:
@@ -762,7 +768,7 @@ def write(state: dict[str, Any]) -> Iterator[bytes]:
             fields = {name: written(value) for name, value in attributes(container).items()}
             lines.append(["object", kind.__qualname__, fields])
         count += len(lines[-1])
-    yield (before + _encode(lines)[1:]).encode()
+    yield before + to_json(lines)[1:]
 
 
 def read(text: bytes, resolve: Resolve) -> dict[str, Any]:
@@ -780,7 +786,7 @@ def read(text: bytes, resolve: Resolve) -> dict[str, Any]:
         if kind == "bytes":
             return base64.b64decode(parts[0], validate=True)
         if kind == "datetime":
-            return datetime.fromisoformat(parts[0])
+            return _read_date(*parts)
         if kind == "int":
             return int(parts[0], 16)
         return containers[range(len(containers))[kind]]
@@ -801,6 +807,25 @@ def read(text: bytes, resolve: Resolve) -> dict[str, Any]:
     return dict(containers[0])
 
 
+def _write_date(date: datetime) -> list[Any]:
+    """The arguments of :func:`_read_date`. Older versions of this package read only the first one."""
+    # Keys of dicts and members of sets keep their zone. All other dates are converted to UTC.
+    zone = date.tzinfo.key if isinstance(date.tzinfo, ZoneInfo) else None
+    return [date.isoformat(), date.fold, zone] if date.fold or zone else [date.isoformat()]
+
+
+def _read_date(text: str, fold: int = 0, zone: str | None = None) -> datetime:
+    date = datetime.fromisoformat(text)
+    if fold:
+        date = date.replace(fold=fold)
+    if zone:
+        # If this machine lacks the zone, or has other rules for it, the offset in the text keeps the right moment.
+        with suppress(ZoneInfoNotFoundError):
+            if ZoneInfo(zone).utcoffset(date) == date.utcoffset():
+                return date.replace(tzinfo=ZoneInfo(zone))
+    return date
+
+
 def _empty(line: list[Any], resolve: Resolve, journal: Journal) -> Any:
     if line[0] != "object":
         makers: dict[str, Callable[[], Any]] = {"list": StateList.of, "set": StateSet, "dict": StateDict.of}
@@ -814,5 +839,7 @@ def _empty(line: list[Any], resolve: Resolve, journal: Journal) -> Any:
             object.__setattr__(new, field.name, field.default_factory())
             journal.placed.append((new, field.name, getattr(new, field.name)))
         elif field.name not in line[2] and field.default is not dataclasses.MISSING:
-            object.__setattr__(new, field.name, field.default)
+            # As `__init__` does it: with `init=False`, the default is only an attribute of the class.
+            if field.init or field.name in _slots(kind):
+                object.__setattr__(new, field.name, field.default)
     return new

@@ -23,7 +23,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from .state import CONSTANTS, Resolve, attributes
+from .state import CONSTANTS, Resolve, attributes, to_json
 
 #: How deep a value may be nested. Without this limit the stack of each node would decide which command runs.
 DEPTH_MAX = 100
@@ -32,12 +32,10 @@ DEPTH_MAX = 100
 _STRING = re.compile(rb'"(?:[^"\\]|\\.)*"?', re.DOTALL)
 _ALL_BUT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 
-_encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-
 
 def write(value: Any, resolve: Resolve) -> bytes:
     """Write a value as JSON. Raises ``TypeError`` or ``ValueError`` if it has no form, or could not be read."""
-    text = _encode(_plain(value, DEPTH_MAX)).encode("utf-8", "surrogatepass")
+    text = to_json(_plain(value, DEPTH_MAX))
     if b'"$' in text or _is_deep(text):
         read(text, resolve)
     return text
