@@ -17,7 +17,7 @@ use defish_core::model::{
 use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
 use state_machine_sdk::Outcome;
 use state_machine_sdk::stored::{Program as _, Reader};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 use wire::calls::Calls;
 use wire::raft::raft_client::RaftClient;
@@ -176,6 +176,8 @@ pub fn raft_client(endpoints: &str, credentials: Credentials) -> Result<Client, 
 pub struct IndexClient {
     /// Each call is made by a clone.
     client: Mutex<Client>,
+    /// Interrupts the calls that are on their way: see [`IndexClient::fail_over`].
+    failed_over: Notify,
     /// The store in whose name tickets are opened. It must be set before the first one is needed.
     pub owner: Holder,
     /// The command line has none.
@@ -198,11 +200,23 @@ impl IndexClient {
     pub fn new(client: Client, local: Option<LocalState>) -> IndexClient {
         IndexClient {
             client: Mutex::new(client),
+            failed_over: Notify::new(),
             owner: Holder::default(),
             local,
             tickets: tokio::sync::Mutex::default(),
             stores: Mutex::default(),
         }
+    }
+
+    /// From now on, also calls `raft` at these addresses. A node that stops ends its own `raft` first, and the open requests still need
+    /// their answers. Entries that are on their way get an unknown outcome, so those with a ticket are sent again.
+    pub fn fail_over(&self, others: impl Iterator<Item = SocketAddr>) {
+        let others = others.filter_map(|it| parse_endpoints(&it.to_string()).ok());
+        locked(&self.client)
+            .options
+            .endpoints
+            .extend(others.flatten());
+        self.failed_over.notify_waiters();
     }
 
     /// The state of this node, if `raft` confirms that it has everything now that was acknowledged before.
@@ -235,8 +249,15 @@ impl IndexClient {
     }
 
     async fn query_raft(&self, ask: Question, is_stale: bool) -> IndexResult {
-        let mut client = locked(&self.client).clone();
-        let reply = client.query(Query::bytes(ask).into(), is_stale).await?;
+        let (failed_over, query) = (self.failed_over.notified(), Query::bytes(ask));
+        let send = || async {
+            let mut client = locked(&self.client).clone();
+            client.query(query.clone().into(), is_stale).await
+        };
+        let reply = tokio::select! {
+            reply = send() => reply?,
+            () = failed_over => send().await?,
+        };
         decode(reply.kind(), &reply.data)
     }
 
@@ -251,9 +272,13 @@ impl IndexClient {
     }
 
     async fn put_entry(&self, ticket: u64, order: Order) -> IndexResult {
+        let failed_over = self.failed_over.notified();
         let mut client = locked(&self.client).clone();
         let entry = Command::entry(ticket, order);
-        let reply = client.put_entry(entry.into()).await?;
+        let reply = tokio::select! {
+            reply = client.put_entry(entry.into()) => reply?,
+            () = failed_over => return Err(IndexError::Unknown("this node is stopping".into())),
+        };
         match reply.kind() {
             ResultKind::AlreadyApplied => {
                 Err(IndexError::Unknown("its answer is no longer kept".into()))
@@ -476,6 +501,20 @@ mod tests {
             ticket.must_be_closed = false;
             assert_eq!(index.tickets.lock().await.is_some(), are_kept);
         }
+    }
+
+    #[tokio::test]
+    async fn an_entry_on_its_way_has_an_unknown_outcome_after_a_fail_over() {
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let index = IndexClient::new(raft_client(&address, Credentials::default()).unwrap(), None);
+        let stop = async {
+            let connection = silent.accept().await;
+            index.fail_over(std::iter::empty());
+            connection
+        };
+        let (answer, _) = tokio::join!(index.put_entry(1, Order::CloseTicket(())), stop);
+        assert!(matches!(answer, Err(IndexError::Unknown(why)) if why.contains("stopping")));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use state_machine_sdk::stored::{Reader, Stored};
 use state_machine_sdk::{Limits, Listen, serve, termination};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
 use wire::{raft::NodeReference, task::spawn_blocking};
 
 use crate::index::{IndexClient, IndexError, IndexResult, LocalState, expect_kind, raft_client};
@@ -33,6 +34,10 @@ const ADDRESS_PAUSE: Duration = Duration::from_secs(5);
 
 /// How often the store looks whether its folder is still in its place.
 const FOLDER_PAUSE: Duration = Duration::from_secs(1);
+
+/// After the order to stop, open requests have this time to end. A client whose answer is cut off cannot know whether it has got a
+/// lock. `scripts/init.sh` kills the process after 3 s.
+const LAST_REQUESTS: Duration = Duration::from_secs(2);
 
 /// The folder of the store in the data directory. The state machine has another one, since a node that gives up its id also gives
 /// up its state, and never its parts.
@@ -91,13 +96,22 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
         "this node has the state of another program, and nothing was changed: let StateMachineCommand name that one. A file store \
          needs a new cluster, with other data directories"
     );
-    let files_task = for_files.spawn(serve_files(config, state.reader(), pace));
+    let stopping = watch::Sender::new(false);
+    let mut files_task =
+        for_files.spawn(serve_files(config, state.reader(), pace, stopping.clone()));
     // Stays `Ok` after a signal. If the task ends first, this gets its error (inner) or its panic (outer).
     let mut files_result = Ok(Ok(()));
     let shutdown = async {
         tokio::select! {
-            () = termination => {}
-            ended = files_task => files_result = ended,
+            ended = &mut files_task => files_result = ended,
+            () = termination => {
+                // Only an open port has a receiver, so this does not wait for a store that is still starting.
+                if stopping.send(true).is_ok()
+                    && let Ok(ended) = tokio::time::timeout(LAST_REQUESTS, files_task).await
+                {
+                    files_result = ended;
+                }
+            }
         }
     };
     serve(state, listen, limits, shutdown).await?;
@@ -106,8 +120,14 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
 
 /// Runs the file side of a node. It opens the *store* (the folder of file bytes), waits until Raft has a cluster, and registers the
 /// store in the file index. Then it serves S3 clients and other nodes on one port, renews the TLS certificate, and repairs missing
-/// copies (the *keeper*). `state` reads this process's copy of the index. It returns only with an error.
-async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
+/// copies (the *keeper*). `state` reads this process's copy of the index. When `stopping` becomes true, it closes the port, and
+/// returns after the last open request.
+async fn serve_files(
+    config: Config,
+    state: Reader,
+    pace: Pace,
+    stopping: watch::Sender<bool>,
+) -> Result<()> {
     let folder = config.data_dir.join(FOLDER);
     let disk = Arc::new(spawn_blocking(move || Disk::open(&folder)).await??);
     // The first of the local addresses at which this node's Raft daemon can be reached.
@@ -153,14 +173,33 @@ async fn serve_files(config: Config, state: Reader, pace: Pace) -> Result<()> {
 
     tracing::info!("serving S3 on {scheme}://{address}, as store {store:016x}");
     let (port, router) = open_port(&node, &security);
+    let mut stopping = stopping.subscribe();
+    let closing = async {
+        let _ = stopping.wait_for(|it| *it).await;
+        call_other_nodes(&node, config.rpc_port).await;
+    };
     tokio::select! {
-        () = port.clone().serve(listener, router, std::future::pending()) => Ok(()),
+        () = port.clone().serve(listener, router, closing) => Ok(()),
         ended = security.watch(&config, &member, ip, &port) => ended,
         ended = watch_address(&config, own_raft, ip) => ended,
         ended = watch_folder(&node.disk) => ended,
         never = node.watch_stores() => match never {},
         ended = node.run_keeper(started, pace) => ended,
     }
+}
+
+/// Lets the index be reached through the nodes of all other stores. That works where their `raft` has the same port as this one.
+async fn call_other_nodes(node: &Node, port: u16) {
+    let stores = node.index.stores().await.unwrap_or_default();
+    // A restored state also lists the stores of the old cluster.
+    let is_other = |it: &&Store| it.id != node.disk.id && it.start >= node.first_start;
+    let mut others = Vec::from_iter(stores.iter().filter(is_other));
+    others.sort_by_key(|it| node.is_still_silent(it));
+    let others = others
+        .iter()
+        .filter_map(|it| it.address.parse::<SocketAddr>().ok());
+    node.index
+        .fail_over(others.map(|it| (it.ip(), port).into()));
 }
 
 /// Looks for another process that runs with the id of this one's `store`, at the address of that store's last start. The port of this

@@ -4,9 +4,11 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use defish_core::limits::TRANSFERS;
+use rustix::process::{Pid, Signal, kill_process};
 use wire::listen::descriptors;
 
 use crate::clients::new_key;
+use crate::cluster::Process;
 use crate::files::{Files, SOON};
 use crate::s3::{Client, Request};
 
@@ -15,10 +17,15 @@ const FILE: [u8; 2000] = [7; 2000];
 
 /// A single node with the file `photos/cat.jpg`, and a function that makes clients of it.
 fn started() -> (Files, impl Fn() -> Client) {
+    started_with(1)
+}
+
+/// The same with so many nodes. The clients call the first one.
+fn started_with(nodes: usize) -> (Files, impl Fn() -> Client) {
     descriptors::raise();
     let advice = "these tests need more open files: raise `ulimit -Hn`";
     assert!(descriptors::in_force() >= 2048, "{advice}");
-    let files = Files::started(1);
+    let files = Files::started(nodes);
     let here = files.file("here");
     std::fs::write(&here, FILE).unwrap();
     files.says(1, &["put", &here, "photos/cat.jpg"]);
@@ -53,6 +60,28 @@ fn expect(stream: &mut TcpStream, text: &str) {
 }
 
 const CONTINUE: &str = "HTTP/1.1 100 Continue\r\n\r\n";
+
+#[test]
+fn a_store_that_is_told_to_stop_answers_its_open_requests() {
+    // The store waits only briefly, and a busy machine may need longer.
+    let is_answered = (0..3).any(|_| {
+        let (mut files, client) = started_with(3);
+        let mut upload = begin_upload(&files, client(), "/photos/last");
+        expect(&mut upload, CONTINUE);
+        let port = upload.peer_addr().unwrap();
+        // In the order of `scripts/init.sh`.
+        files.cluster.terminate(1, Process::Raft, SOON);
+        let store = files.cluster.node(1).pid(Process::StateMachine).unwrap();
+        kill_process(Pid::from_raw(store.cast_signed()).unwrap(), Signal::TERM).unwrap();
+        let is_closed = |_: &_| TcpStream::connect(port).err();
+        files.cluster.eventually("the port closes", SOON, is_closed);
+        let mut answer = String::new();
+        let _ = upload.write_all(&FILE);
+        let _ = upload.read_to_string(&mut answer);
+        answer.starts_with("HTTP/1.1 200")
+    });
+    assert!(is_answered);
+}
 
 #[test]
 fn more_uploads_than_a_node_serves_at_once_all_succeed() {

@@ -149,9 +149,14 @@ impl Files {
 
     /// What a node tells Prometheus.
     pub fn metrics(&self, node: usize) -> String {
+        self.get_without_key(node, "/metrics")
+    }
+
+    /// The whole answer of port 6006.
+    pub fn get_without_key(&self, node: usize, path: &str) -> String {
         let mut stream = TcpStream::connect((self.cluster.node(node).ip, 6006)).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         answer

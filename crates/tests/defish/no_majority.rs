@@ -18,11 +18,14 @@ fn metrics_warn_until_the_majority_is_back() {
         files.cluster.eventually(&line, SOON, is_there);
     };
     await_look(&files, 0);
+    // The guide tells load balancers to check this.
+    assert!(files.get_without_key(1, "/").starts_with("HTTP/1.0 200"));
     // The file stores go on, so none of them can report that another one is away.
     for node in [2, 3] {
         files.cluster.kill_process(node, Process::Raft);
     }
     await_look(&files, 1);
+    assert!(files.get_without_key(1, "/").starts_with("HTTP/1.0 503"));
     files.cluster.start_process(2, Process::Raft);
     await_look(&files, 0);
 }

@@ -268,7 +268,9 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
         }
         (Some(code), None) => format!("refused: {code}"),
         // A proxy answers so also if the node has done the work.
-        _ if status.is_server_error() => format!("{status}: the outcome is not known. Try again"),
+        _ if status.is_server_error() => format!(
+            "{status}: the outcome is not known. Try again, unless it is a lock: then first look who has it"
+        ),
         _ => format!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
     };
     match code.as_deref() {
