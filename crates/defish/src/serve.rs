@@ -105,7 +105,7 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
         tokio::select! {
             ended = &mut files_task => files_result = ended,
             () = termination => {
-                // Only an open port has a receiver, so this does not wait for a store that is still starting.
+                // `send` fails until `serve_files` has opened its port. Then there is no request to wait for.
                 if stopping.send(true).is_ok()
                     && let Ok(ended) = tokio::time::timeout(LAST_REQUESTS, files_task).await
                 {
@@ -176,7 +176,7 @@ async fn serve_files(
     let mut stopping = stopping.subscribe();
     let closing = async {
         let _ = stopping.wait_for(|it| *it).await;
-        call_other_nodes(&node, config.rpc_port).await;
+        fail_over_to_other_nodes(&node, config.rpc_port).await;
     };
     tokio::select! {
         () = port.clone().serve(listener, router, closing) => Ok(()),
@@ -189,7 +189,7 @@ async fn serve_files(
 }
 
 /// Lets the index be reached through the nodes of all other stores. That works where their `raft` has the same port as this one.
-async fn call_other_nodes(node: &Node, port: u16) {
+async fn fail_over_to_other_nodes(node: &Node, port: u16) {
     let stores = node.index.stores().await.unwrap_or_default();
     // A restored state also lists the stores of the old cluster.
     let is_other = |it: &&Store| it.id != node.disk.id && it.start >= node.first_start;

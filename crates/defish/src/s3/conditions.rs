@@ -22,7 +22,7 @@ pub struct Conditions<'a> {
     if_modified_since: Option<&'a str>,
     /// The file is the source of a server-side copy.
     is_source: bool,
-    /// The parameters of the request. A cache replaces its headers with those of a 304, so these need the same overrides as a 200.
+    /// The query's parameters. They also override the headers of a 304, because a cache stores those in the place of its own.
     params: &'a [(String, String)],
 }
 

@@ -157,6 +157,7 @@ pub fn remove_leftovers(home: &Path, state: &Path) {
         && check_room(&disk, 0).is_err()
         && let Ok(_lock) = DirectoryLock::acquire(home)
     {
+        // Opening removes all data files that the list does not name.
         let _ = Files::open(Arc::new(disk));
     }
 }

@@ -368,7 +368,7 @@ fn a_full_disk_refuses_writes_and_goes_on_when_there_is_room() {
     drop(cluster);
 }
 
-/// A crash in the middle of a restore leaves such a file.
+/// A crash in the middle of a restore leaves data files that the state does not use.
 #[test]
 fn a_state_machine_starts_on_a_disk_that_its_own_leftovers_fill() {
     let Some((mounts, mut cluster)) = with_small_disks(1, &[1], "size=64m") else {
@@ -379,7 +379,7 @@ fn a_state_machine_starts_on_a_disk_that_its_own_leftovers_fill() {
     cluster.wait_for_voters(1, SOON);
     cluster.put(1, "PUT kept safe").unwrap();
     cluster.kill_process(1, Process::StateMachine);
-    // Not even the lock file keeps a block.
+    // Empty the lock file, so that the next process has no room for its id either.
     std::fs::write(disk.path().join("state-machine/lock"), "").unwrap();
     disk.fill_up();
     let leftover = disk.path().join("state-machine/state/part-1000");
