@@ -11,9 +11,9 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 use wire::calls::Calls;
+use wire::causes::{find_cause, root_cause};
 use wire::connect::Opening;
 use wire::raft::raft_client::RaftClient;
 
@@ -224,24 +224,11 @@ pub async fn open_channel(
     channel.map_err(|error| reason_of(&error))
 }
 
-/// tonic reopens a closed connection at the next call. If reopening fails, the call's status contains this error, and
-/// nothing of the call was sent.
-pub(crate) fn never_connected(status: &Status) -> Option<ConnectError> {
-    let mut causes = causes(status);
-    let error = causes.find(|error| error.is::<tonic::ConnectError>());
-    error.map(reason_of)
-}
-
-/// An error, what caused it, and so on.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| error.source())
-}
-
 /// Converts the error of a failed connection attempt into a `ConnectError`: a short reason, whether the port is closed
 /// (`refused`), and whether a certificate was rejected (`denied`). Uses the `io::Error` among the causes of `error`, or else the
 /// innermost cause.
-fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
-    let cause = causes(error).find_map(|error| error.downcast_ref::<io::Error>());
+pub(crate) fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
+    let cause = find_cause::<io::Error>(error);
     let kind = cause.map(io::Error::kind);
     let refused = kind == Some(io::ErrorKind::ConnectionRefused);
     // Our TLS reports a refused certificate as `PermissionDenied`. So may a firewall, but then with an error number.
@@ -250,14 +237,9 @@ fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
         reason: match cause {
             _ if refused => "refused".to_owned(),
             Some(cause) => cause.to_string(),
-            None => innermost_cause(error),
+            None => root_cause(error),
         },
         refused,
         denied: kind == Some(io::ErrorKind::PermissionDenied) && !is_os_error,
     }
-}
-
-/// The innermost cause: "transport error" alone does not explain anything.
-pub(crate) fn innermost_cause(error: &(dyn Error + 'static)) -> String {
-    causes(error).last().unwrap_or(error).to_string()
 }

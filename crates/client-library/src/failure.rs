@@ -7,11 +7,12 @@ use bytes::Bytes;
 use tokio::time::error::Elapsed;
 use tonic::{Code, Status};
 use wire::calls::REPLY_BYTES_MAX;
+use wire::causes::{never_connected, root_cause};
 use wire::raft::ErrorKind;
 use wire::status::{detail_of, is_surely_unwritten};
 
 use crate::basics::printable;
-use crate::connection::{ConnectError, innermost_cause, never_connected};
+use crate::connection::{ConnectError, reason_of};
 use crate::error::ClientError;
 
 /// The longest pause that a daemon may ask for.
@@ -119,10 +120,10 @@ impl CallFailure {
         }
         // tonic could not reconnect, so nothing was sent.
         if let Some(error) = never_connected(status) {
-            return error.into();
+            return reason_of(error).into();
         }
         let source = std::error::Error::source(status);
-        let mut sentence = printable(&source.map_or(status.message().to_owned(), innermost_cause));
+        let mut sentence = printable(&source.map_or(status.message().to_owned(), root_cause));
         // An old daemon answers an unknown call with an empty message.
         if sentence.is_empty() {
             sentence = status.code().description().to_owned();

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tokio_util::io::InspectReader;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
+use wire::causes::root_cause;
 use wire::connect::{Io, Opening, connect};
 use wire::listen::{KEEP_ALIVE, prepare};
 
@@ -107,15 +108,6 @@ where
         Box::pin(async move { io.ok_or_else(|| io::Error::other("the connection has ended")) })
     };
     connect(endpoint, Box::new(open)).await
-}
-
-/// The innermost error: "Connection refused", and not "transport error".
-pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
-    }
-    deepest.to_string()
 }
 
 /// A status in one line: its message, or what broke the connection.

@@ -48,6 +48,7 @@ pub use signals::ignores_signal;
 mod unary;
 
 pub mod calls;
+pub mod causes;
 pub mod connect;
 pub mod gather;
 pub mod introducers;

@@ -14,6 +14,7 @@ use raft_disk::KEEP_FILES;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
+use wire::causes::root_cause;
 use wire::member::membership_client::MembershipClient;
 use wire::member::{self as pb, MemberState};
 
@@ -82,7 +83,7 @@ fn addresses(config: &Config) -> Vec<SocketAddr> {
 async fn connect(config: &Config) -> Result<MembershipClient<Channel>, String> {
     let stream = net::dial_any(&addresses(config), config.bind_ip, CONNECT_DEADLINE).await;
     let channel = net::channel(stream.map_err(|error| error.to_string())?).await;
-    let channel = channel.map_err(|error| net::root_cause(&error))?;
+    let channel = channel.map_err(|error| root_cause(&error))?;
     Ok(MembershipClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 

@@ -8,6 +8,7 @@ use raft_core::NodeId;
 use tokio_util::either::Either;
 use tonic::Status;
 use tonic::transport::Channel;
+use wire::causes::root_cause;
 use wire::raft::ErrorKind;
 use wire::status::detail_of;
 use wire::tls::{Credential, is_plain_text};
@@ -121,7 +122,7 @@ impl DaemonState {
                 },
             };
             let channel = net::channel(stream).await;
-            channel.map_err(|error| format!("{location}: {}", net::root_cause(&error)))
+            channel.map_err(|error| format!("{location}: {}", root_cause(&error)))
         };
         // In a box, because the state of TLS is large, and would enlarge the future of every call that may open a connection.
         tokio::time::timeout(all, Box::pin(connected))

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
+use wire::causes::root_cause;
 use wire::raft::ErrorKind;
 use wire::state_machine::state_machine_client::StateMachineClient;
 use wire::state_machine::{self as pb};
@@ -200,7 +201,7 @@ async fn connect(
         };
         let stream = stream.map_err(|error| error.to_string())?;
         let connected = net::watched_channel(stream, windows).await;
-        connected.map_err(|error| net::root_cause(&error))
+        connected.map_err(|error| root_cause(&error))
     };
     let connected = tokio::time::timeout(CONNECT_DEADLINE, connecting).await;
     connected.map_err(|_| "no answer")?
