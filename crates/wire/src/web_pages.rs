@@ -65,7 +65,8 @@ impl CalledNames {
         if headers.contains_key(ORIGIN) || headers.get(SITE_HEADER).is_some_and(is_other_origin) {
             return Some(
                 "a web page has sent this request, as the header Origin or Sec-Fetch-Site says, and may not: nothing \
-                 was done. If it is the page of this node, open it by an IP address, or add its name to HTTPHosts",
+                 was done. If it is the page of this node, open it by an IP address, or add its name to HTTPHosts. \
+                 A proxy must pass on the header Host",
             );
         }
         let call = request.extensions.get::<Arc<Call>>();
@@ -74,9 +75,7 @@ impl CalledNames {
         if let Some(Speaker::Node(_) | Speaker::Client(..)) = speaker {
             return None;
         }
-        // HTTP/2 has the name in the address instead of a header.
-        let host_name = headers.get(HOST).map(|it| it.to_str().unwrap_or_default());
-        let host_name = host_name.or_else(|| request.uri.authority().map(Authority::as_str))?;
+        let host_name = called_name(request)?;
         let tcp_info = request.extensions.get::<TcpConnectInfo>();
         let to = tcp_info.and_then(|tcp_info| tcp_info.local_addr);
         // Private names (without a dot, or such as `.local`) are accepted, but not on a loopback address: no real node has such a name
@@ -84,7 +83,7 @@ impl CalledNames {
         let is_loopback = to.is_none_or(|to| to.ip().to_canonical().is_loopback());
         (!self.contains(host_name, is_loopback)).then_some(
             "this node does not know the name that it was called by: nothing was done. Use its IP address, or add the \
-             name to HTTPHosts",
+             name to HTTPHosts. A proxy must pass on the header Host",
         )
     }
 
@@ -95,7 +94,8 @@ impl CalledNames {
         let origin = header("origin").and_then(|origin| origin.split_once("://"));
         // Behind a proxy, only the browser knows whether the scheme is the same, too.
         header(SITE_HEADER).is_none_or(|site| site == "same-origin")
-            && origin.is_some_and(|(_, it)| Some(it) == header("host") && self.contains(it, true))
+            && origin
+                .is_some_and(|(_, it)| Some(it) == called_name(request) && self.contains(it, true))
     }
 
     /// Whether this is a name for this node, and not one that a web page can have: an IP address, `localhost`, a name that ends with it, or one of
@@ -110,6 +110,14 @@ impl CalledNames {
                 || self.0.contains(&host)
                 || (!is_loopback && (!host.contains('.') || is_private()))
         })
+    }
+}
+
+/// The host and port by which a request calls this node. HTTP/2 has them in the address instead of a header.
+fn called_name(request: &Parts) -> Option<&str> {
+    match request.headers.get(HOST) {
+        Some(header) => Some(header.to_str().unwrap_or_default()),
+        None => request.uri.authority().map(Authority::as_str),
     }
 }
 
@@ -137,17 +145,16 @@ mod tests {
             ("evil.example:6004", "http://evil.example:6004", false),
             ("printer.local:6004", "http://printer.local:6004", false),
         ] {
-            let request = axum::http::Request::post("/").header(HOST, host);
-            let request = request.header(ORIGIN, origin).body(()).expect("a request");
-            let (mut from_elsewhere, ()) = request.clone().into_parts();
-            let site = HeaderValue::from_static("same-site");
-            from_elsewhere.headers.insert(SITE_HEADER, site);
-            assert!(!names.is_own_page(&from_elsewhere));
-            assert_eq!(
-                names.is_own_page(&request.into_parts().0),
-                is_own,
-                "{origin}"
-            );
+            let of_http_1 = axum::http::Request::post("/").header(HOST, host);
+            let of_http_2 = axum::http::Request::post(format!("http://{host}/"));
+            for request in [of_http_1, of_http_2] {
+                let request = request.header(ORIGIN, origin).body(()).expect("a request");
+                let (mut request, ()) = request.into_parts();
+                assert_eq!(names.is_own_page(&request), is_own, "{request:?}");
+                let site = HeaderValue::from_static("same-site");
+                request.headers.insert(SITE_HEADER, site);
+                assert!(!names.is_own_page(&request));
+            }
         }
     }
 

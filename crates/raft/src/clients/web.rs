@@ -17,7 +17,7 @@ use axum::body::HttpBody as _;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{DefaultBodyLimit, FromRequest, Path, Request, State};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
-use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
@@ -142,6 +142,7 @@ pub fn router(raft: Arc<Service>, reporter: Arc<Reporter>, config: &Config) -> R
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(max_entry_bytes))
         .layer(middleware::from_fn_with_state(names, refuse_web_pages))
+        .layer(middleware::map_response(forbid_caching))
         .with_state(Arc::new(Web {
             raft,
             max_entry_bytes,
@@ -560,6 +561,13 @@ fn code_of(kind: ErrorKind, effect: Effect) -> StatusCode {
             Effect::Writes => StatusCode::FAILED_DEPENDENCY,
         },
     }
+}
+
+/// Without this header, a caching proxy would show an old status as the present one.
+async fn forbid_caching(mut response: Response) -> Response {
+    let header = response.headers_mut().entry("cache-control");
+    header.or_insert(HeaderValue::from_static("no-store"));
+    response
 }
 
 // ---- web pages ----
