@@ -402,6 +402,7 @@ fn a_node_without_its_log_shows_the_cluster_as_the_others_see_it() {
     cluster.eventually("two of three voters in its overview", SOON, |cluster| {
         cluster.status(lost)?;
         let overview = Http::connect(cluster.address(lost)).ask("GET", "/v1/overview", "", "");
+        assert_eq!(overview.headers["cache-control"], "no-store");
         overview.body.contains("LOOK: 2 of 3").then_some(())
     });
 }
@@ -438,6 +439,27 @@ fn a_write_that_is_repeated_after_the_leader_was_killed_is_applied_once() {
         assert_eq!(answer.refusal(), refusal(400, "INVALID", "no"), "{wrong}");
     }
     assert_eq!(http.query("GET n").body, "2");
+}
+
+/// The follower still has its connection from before the restart, and can send nothing over it.
+#[test]
+fn the_first_write_that_is_forwarded_to_a_restarted_leader_succeeds() {
+    let mut cluster = Cluster::with_steady_leader();
+    let make_leader = |cluster: &Cluster, node: usize| {
+        cluster.eventually("the hand-over", SOON, |cluster| {
+            let transfer = cluster.raft_client(&["transfer", &format!("n{node}")]);
+            transfer.status.success().then_some(())
+        });
+    };
+    let write = |cluster: &Cluster| Http::connect(cluster.address(3)).put_entry("INCR n");
+    make_leader(&cluster, 1);
+    assert_eq!(write(&cluster).body, "1");
+    make_leader(&cluster, 2);
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.wait_for_state_machine(1, SOON);
+    make_leader(&cluster, 1);
+    assert_eq!(write(&cluster).body, "2");
 }
 
 /// While a leader has no majority, its entries are neither written nor surely unwritten.

@@ -18,6 +18,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Response, Status};
 use wire::calls::Calls;
+use wire::causes::never_connected;
 use wire::raft::raft_client::RaftClient;
 use wire::raft::{ErrorDetail, ErrorKind};
 use wire::status::{detail_of, kind_status};
@@ -257,6 +258,8 @@ impl Forwarder {
                     "the leader has an older program, which does not know this call: nothing was done. Upgrade all nodes first",
                 ));
             }
+            // The kept connection had ended before this call, for example when that node restarted.
+            None if never_connected(&status).is_some() => return Ok(Retry::Untouched),
             None => {}
         }
         let reason = net::status_line(&status);
