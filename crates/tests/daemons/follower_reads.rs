@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use wire::raft::QueryRequest;
 
 use crate::cluster::{Cluster, Process};
@@ -43,8 +43,6 @@ fn a_query_that_only_waits_is_answered_when_the_state_machine_has_the_last_write
     cluster.wait_for_voters(NODES, PATIENCE);
     let leader = cluster.eventually("a leader", PATIENCE, leader);
     let follower = cluster.numbers().find(|node| *node != leader).unwrap();
-    let machine = cluster.node(follower).pid(Process::StateMachine).unwrap();
-    let machine = Pid::from_raw(machine.cast_signed()).unwrap();
     let wait = || {
         let request = QueryRequest {
             query: "GET a".into(),
@@ -57,10 +55,10 @@ fn a_query_that_only_waits_is_answered_when_the_state_machine_has_the_last_write
     };
     cluster.eventually("an answer", PATIENCE, |_| wait().ok());
 
-    kill_process(machine, Signal::STOP).unwrap();
+    cluster.signal_process(follower, Process::StateMachine, Signal::STOP);
     let written = cluster.eventually("a write", PATIENCE, |it| it.put(leader, "PUT a 1").ok());
     let too_early = wait();
-    kill_process(machine, Signal::CONT).unwrap();
+    cluster.signal_process(follower, Process::StateMachine, Signal::CONT);
     assert!(too_early.is_err(), "{too_early:?}");
 
     let reply = cluster.eventually("an answer", PATIENCE, |_| wait().ok());

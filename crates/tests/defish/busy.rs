@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use defish_core::limits::TRANSFERS;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use wire::listen::descriptors;
 
 use crate::clients::new_key;
@@ -71,8 +71,9 @@ fn a_store_that_is_told_to_stop_answers_its_open_requests() {
         let port = upload.peer_addr().unwrap();
         // In the order of `scripts/init.sh`.
         files.cluster.terminate(1, Process::Raft, SOON);
-        let store = files.cluster.node(1).pid(Process::StateMachine).unwrap();
-        kill_process(Pid::from_raw(store.cast_signed()).unwrap(), Signal::TERM).unwrap();
+        files
+            .cluster
+            .signal_process(1, Process::StateMachine, Signal::TERM);
         let is_closed = |_: &_| TcpStream::connect(port).err();
         files.cluster.eventually("the port closes", SOON, is_closed);
         let mut answer = String::new();

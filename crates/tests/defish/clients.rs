@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::UNIX_EPOCH;
 use std::{env, fs};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::cluster::Process;
 use super::disks::preload;
@@ -158,9 +158,9 @@ fn a_node_that_is_behind_refuses_a_revoked_key_and_takes_a_new_one() {
         assert_eq!(answer_to(&files, begin(&old, line, b"")).status, 200);
     }
     // The gateway of this node goes on, and hears nothing of the log.
-    let raft = files.cluster.node(behind).pid(Process::Raft).unwrap();
-    let raft = Pid::from_raw(raft.try_into().unwrap()).unwrap();
-    kill_process(raft, Signal::STOP).unwrap();
+    files
+        .cluster
+        .signal_process(behind, Process::Raft, Signal::STOP);
     files.says(leader, &["keys", "revoke", &old.id]);
     let new = new_key(&files, leader);
 
@@ -181,7 +181,9 @@ fn a_node_that_is_behind_refuses_a_revoked_key_and_takes_a_new_one() {
     let what = "the gateway has begun the last request with what it knows";
     let has_begun = |_: &_| parts_on(&files, leader).pop();
     files.cluster.eventually(what, SOON, has_begun);
-    kill_process(raft, Signal::CONT).unwrap();
+    files
+        .cluster
+        .signal_process(behind, Process::Raft, Signal::CONT);
 
     let mut served = Vec::new();
     for (line, sent) in refused {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use defish_core::keeper::pause_beside_clients;
 use defish_core::model::{self, Going, Holder, Order, PutFile, Question, Reply, StoreGoes};
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::cluster::Process;
 use crate::files::{Files, SOON, ask, have_copies, order, parts, stores};
@@ -93,9 +93,9 @@ fn uploads_do_not_wait_for_a_node_that_is_known_to_hang() {
     let files = Files::started(3);
     let leader = files.cluster.wait_for_voters(3, SOON);
     let number = leader % 3 + 1;
-    let hanging = files.cluster.node(number);
-    let id = hanging.pid(Process::StateMachine).unwrap();
-    kill_process(Pid::from_raw(id.try_into().unwrap()).unwrap(), Signal::STOP).unwrap();
+    files
+        .cluster
+        .signal_process(number, Process::StateMachine, Signal::STOP);
     files.cluster.eventually("both others miss it", SOON, |it| {
         let (stores, name) = (stores(it)?, format!("n{number}"));
         let id = stores.iter().find(|it| it.node == name)?.id;

@@ -337,10 +337,14 @@ impl Cluster {
         }
     }
 
+    pub fn signal_process(&self, number: usize, process: Process, signal: Signal) {
+        let child = &self.node(number).processes[&process];
+        kill_process(Pid::from_child(child), signal).unwrap();
+    }
+
     /// SIGTERM for one process; waits for its end.
     pub fn terminate(&mut self, number: usize, process: Process, within: Duration) -> ExitStatus {
-        let child = self.node(number).processes.get(&process).unwrap();
-        kill_process(Pid::from_child(child), Signal::TERM).unwrap();
+        self.signal_process(number, process, Signal::TERM);
         self.exited(number, process, within)
     }
 
