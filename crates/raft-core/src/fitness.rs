@@ -143,7 +143,7 @@ impl HandOvers {
 impl Raft {
     /// What this node reports of itself in its answers to heartbeats.
     pub fn health(&self) -> Health {
-        let owes_long = self.program.behind_for(self.now) >= self.options.elect_timeout_max;
+        let owes_long = self.program_lag() >= self.options.elect_timeout_max;
         Health {
             disk_sick: self.disk.sick,
             state_machine_sick: self.program.silent || owes_long,
@@ -160,6 +160,11 @@ impl Raft {
     /// it.
     pub fn program_keeps_up(&self) -> bool {
         !self.program.is_behind
+    }
+
+    /// For how long the state machine of this node has been behind the committed entries, or silent.
+    pub fn program_lag(&self) -> Duration {
+        self.program.behind_for(self.now)
     }
 
     /// How long the last two syncs of this node's disk took, the shorter first. A sync that is not over yet
@@ -223,7 +228,7 @@ impl Raft {
 
     fn suffers_from(&self, trouble: Trouble) -> bool {
         match trouble {
-            Trouble::Program => self.program.behind_for(self.now) >= PROGRAM_PATIENCE,
+            Trouble::Program => self.program_lag() >= PROGRAM_PATIENCE,
             Trouble::Room => self.log_full,
             Trouble::Disk => self.syncs().0 >= SLOW_SYNC,
         }

@@ -122,6 +122,22 @@ fn ready_means_that_requests_are_served() {
     }
 }
 
+/// One entry is enough to make every read at that node time out.
+#[test]
+fn a_node_is_not_ready_while_an_entry_waits_too_long_for_its_state_machine() {
+    let cluster = Cluster::with_steady_leader();
+    let leader = cluster.wait_for_voters(3, SOON);
+    let follower = leader % 3 + 1;
+    cluster.wait_for_state_machine(follower, SOON);
+    for (signal, words) in [(Signal::STOP, "behind the log"), (Signal::CONT, "200 OK")] {
+        cluster.signal_process(follower, Process::StateMachine, signal);
+        cluster.put(leader, "PUT k v").unwrap();
+        cluster.eventually(words, SOON, |cluster| {
+            ready(cluster, follower).contains(words).then_some(())
+        });
+    }
+}
+
 /// What lies ahead of the whole cluster's log was never told out of it. A node that is only behind waits.
 #[test]
 fn a_watch_from_an_index_that_the_cluster_does_not_have_is_refused() {

@@ -6,7 +6,7 @@ use super::output::Output;
 use crate::Client;
 use crate::ClientError;
 
-/// Exits with 0 if every endpoint serves requests. It does not check for a leader
+/// Exits with 0 if the daemon at every endpoint takes requests. It does not check for a leader or a state machine
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A new node serves before it votes. If you replace one machine after the other, wait for its vote before you

@@ -336,7 +336,8 @@ impl ClientService {
     /// read confirmed by a majority, and on a follower also asks the leader whether it serves.
     pub async fn not_ready(&self) -> Option<String> {
         let deadline = Instant::now() + READY_DEADLINE;
-        if let Some(reason) = Facts::gather(&self.shared, None).why_not() {
+        let inspection = self.shared.inspect_core().await;
+        if let Some(reason) = Facts::gather(&self.shared, inspection.as_ref()).why_not() {
             return Some(reason);
         }
         let index = self.reads.read_index(deadline).await.map_err(|it| it.1);

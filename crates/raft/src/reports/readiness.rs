@@ -40,11 +40,13 @@ pub struct Facts {
     pub committed: u64,
     /// The state machine may be this many entries behind without an effect on clients.
     pub usual_lag: u64,
+    /// Only on a follower: a committed entry has waited for the state machine for longer than a request may take.
+    pub is_entry_overdue: bool,
 }
 
 impl Facts {
     /// Gathers the facts that decide whether this node can serve requests, for `/readyz` and `status`. `inspection` is the Raft core's
-    /// view of the peers, if the caller has fetched it. With it, a leader fills in `voters`: how many voters have answered within an
+    /// view, if the core has answered in time. With it, a leader fills in `voters`: how many voters have answered within an
     /// election timeout, how many there are, and whether the first are a quorum.
     pub fn gather(shared: &DaemonState, inspection: Option<&Inspection>) -> Facts {
         let core = shared.core();
@@ -77,11 +79,15 @@ impl Facts {
             committed: core.commit,
             // Being one batch behind the commit index is normal.
             usual_lag: shared.config.max_batch_entries as u64,
+            // A leader hands over if another node is faster. If all are slow, it stays ready, so that a load balancer still has a node.
+            is_entry_overdue: !leads
+                && inspection.is_some_and(|it| it.program_lag > shared.config.rpc_timeout),
         }
     }
 
     /// Why this node serves no requests: the first reason that applies, as a sentence. None: as far as it knows, it serves them.
     pub fn why_not(&self) -> Option<String> {
+        let lag = self.committed.saturating_sub(self.applied);
         let sentence = match self {
             _ if self.stopping => "the daemon is stopping".to_owned(),
             // `founding` has the form "stage: reason".
@@ -113,7 +119,7 @@ impl Facts {
                 ..
             } => format!("the state machine is in quarantine: {reason}"),
             _ if !self.machine_answers => "the state machine does not answer".to_owned(),
-            _ if self.committed.saturating_sub(self.applied) > self.usual_lag => format!(
+            _ if lag > self.usual_lag || (lag > 0 && self.is_entry_overdue) => format!(
                 "the state machine is behind the log: it has applied {} of {} entries",
                 self.applied, self.committed
             ),
@@ -153,7 +159,7 @@ mod tests {
     fn what_stands_against_serving_is_said() {
         assert_eq!(serving().why_not(), None);
         type Change = fn(&mut Facts);
-        let cases: [(Change, &str); 10] = [
+        let cases: [(Change, &str); 11] = [
             (|facts| facts.stopping = true, "is stopping"),
             (|facts| facts.in_cluster = false, "no cluster yet"),
             (
@@ -175,6 +181,7 @@ mod tests {
             ),
             (|facts| facts.machine_answers = false, "does not answer"),
             (|facts| facts.applied = 89, "applied 89 of 100 entries"),
+            (|facts| facts.is_entry_overdue = true, "applied 90 of 100"),
             // It replays from the beginning.
             (|facts| facts.applied = 0, "applied 0 of 100 entries"),
         ];

@@ -152,6 +152,8 @@ pub struct Inspection {
     pub log_time_ms: Option<u64>,
     /// This node's own fitness, as it reports it to the leader.
     pub health: Health,
+    /// [`Raft::program_lag`].
+    pub program_lag: Duration,
     /// [`Raft::date_ms`].
     pub date_ms: Option<(u64, u64)>,
     /// What the clock of each voter shows, in milliseconds since 1970. Only a leader knows those of others.
@@ -199,6 +201,7 @@ impl DaemonState {
             now,
             log_time_ms: raft.log_time_ms(),
             health: raft.health(),
+            program_lag: raft.program_lag(),
             date_ms: raft.date_ms(),
             clocks_ms: clocks_ms(raft),
         });
