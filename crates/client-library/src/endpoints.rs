@@ -54,6 +54,13 @@ impl FromStr for Endpoint {
     }
 }
 
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        let (host, port) = (address.ip().to_string(), address.port());
+        Self { host, port }
+    }
+}
+
 /// Splits an endpoint into host and port. It may be `host`, `host:port`, an IP address alone, `[IPv6]` or `[IPv6]:port`.
 /// Without a port it is [`RAFT_PORT`]. `None`: it is malformed, or the port is 0.
 fn host_and_port(endpoint: &str) -> Option<(String, u16)> {

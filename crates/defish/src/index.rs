@@ -14,7 +14,7 @@ use defish_core::model::{
     Command, Found, Holder, Ids, Key, Order, Part, Parts, Path, Query, Question, Refusal, Reply,
     Store, Stores, Why,
 };
-use raft_client::{Client, ClientError, Credentials, Options, connect, parse_endpoints};
+use raft_client::{Client, ClientError, Credentials, Endpoint, Options, connect, parse_endpoints};
 use state_machine_sdk::Outcome;
 use state_machine_sdk::stored::{Program as _, Reader};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -211,11 +211,8 @@ impl IndexClient {
     /// From now on, also calls `raft` at these addresses. A node that stops ends its own `raft` first, and the open requests still need
     /// their answers. Entries that are on their way get an unknown outcome, so those with a ticket are sent again.
     pub fn fail_over(&self, others: impl Iterator<Item = SocketAddr>) {
-        let others = others.filter_map(|it| parse_endpoints(&it.to_string()).ok());
-        locked(&self.client)
-            .options
-            .endpoints
-            .extend(others.flatten());
+        let others = others.map(Endpoint::from);
+        locked(&self.client).options.endpoints.extend(others);
         self.failed_over.notify_waiters();
     }
 
