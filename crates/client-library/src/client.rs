@@ -502,6 +502,11 @@ impl Client {
         locked(&self.shared.failed_at).insert(address, Instant::now());
     }
 
+    fn is_avoided(&self, address: SocketAddr) -> bool {
+        let failed_at = locked(&self.shared.failed_at).get(&address).copied();
+        failed_at.is_some_and(|at| at.elapsed() < AVOID_TIME)
+    }
+
     /// Whether too little time is left before `deadline` for another attempt to send a request.
     fn is_too_late_for_attempt(&self, attempts: &Attempts, deadline: Instant) -> bool {
         let min_left = match attempts.most_informative {
@@ -584,7 +589,7 @@ impl Client {
             self.last_entry = Some((address, reply.index));
         }
         // If another node leads, connects to it in the background, so that later requests can go there directly.
-        self.preconnect_to_leader(address, reply.leader());
+        self.preconnect_to_leader(address, &reply);
         Ok(reply)
     }
 
@@ -646,13 +651,15 @@ impl Client {
 
     /// Opens a connection to the leader in the background. The next call goes to the leader if the connection is open
     /// by then. So no call ever waits for an address that only the other nodes can reach.
-    fn preconnect_to_leader(&mut self, answered: SocketAddr, leader: Option<&NodeReference>) {
-        let Some(leader) = Leader::from_reference(leader) else {
+    fn preconnect_to_leader(&mut self, answered: SocketAddr, reply: &Reply) {
+        let Some(leader) = Leader::from_reference(reply.leader()) else {
             return;
         };
+        // A follower also answers queries while the state machine of its leader hangs.
+        let may_hang = || matches!(reply, Reply::Query(_)) && self.is_avoided(leader.address);
         if leader.address == answered {
             self.leader = Some(leader);
-        } else if self.denied_by != Some(leader.address) {
+        } else if self.denied_by != Some(leader.address) && !may_hang() {
             let connections = &self.shared.connections;
             connections.connect_in_background(leader.address);
             self.connecting_leader = Some(leader);

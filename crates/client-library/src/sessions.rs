@@ -7,10 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use raft_core::sessions::SESSION_WINDOW;
 
 use crate::basics::locked;
+
+/// A session that was idle for so long is not used again: half the default of `SessionTimeout`. After a long pause, both the session and
+/// the connection may have ended. The first attempt would then get no answer, and the cluster could not say whether it was applied.
+const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -26,6 +31,8 @@ struct Session {
     open: BTreeSet<u64>,
     /// The lowest number that stays open for good, because nobody will learn what became of its entry.
     unknown: Option<u64>,
+    /// [`IDLE_MAX`] after its last use. Unlike an `Instant`, this clock goes on while the machine is suspended.
+    usable_until: SystemTime,
 }
 
 /// The number of one entry. If this is dropped before [`Number::settle`], nobody knows what became of the entry, and
@@ -43,13 +50,15 @@ pub(crate) struct Number {
 impl Sessions {
     /// The next number of the first session that has a free one. `None`: another session must be opened.
     ///
-    /// Sessions that can never give a number again are forgotten on the way.
+    /// Sessions that can never give a number again, or were idle for too long, are forgotten on the way.
     pub(crate) fn take_number(self: &Arc<Self>) -> Option<Number> {
         let mut sessions = locked(&self.open);
-        sessions.retain(|_, session| !session.is_used_up());
+        let now = SystemTime::now();
+        sessions.retain(|_, session| !session.is_used_up() && now < session.usable_until);
         let (id, session) = sessions.iter_mut().find(|(_, it)| it.has_free_number())?;
         let sequence = session.next;
         session.next += 1;
+        session.usable_until = now + IDLE_MAX;
         session.open.insert(sequence);
         Some(Number {
             sessions: self.clone(),
@@ -66,6 +75,7 @@ impl Sessions {
             next: 1,
             open: BTreeSet::new(),
             unknown: None,
+            usable_until: SystemTime::now() + IDLE_MAX,
         };
         locked(&self.open).insert(id, session);
     }
@@ -170,5 +180,17 @@ mod tests {
         let mut open = numbers(&sessions, 2);
         open.remove(0).expire();
         assert!(sessions.take_number().is_none());
+    }
+
+    #[test]
+    fn a_session_is_not_used_after_a_long_pause() {
+        let sessions = Arc::new(Sessions::default());
+        sessions.opened(7);
+        let is_used_after = |pause| {
+            locked(&sessions.open).get_mut(&7).unwrap().usable_until -= pause;
+            sessions.take_number().is_some()
+        };
+        assert!((0..3).all(|_| is_used_after(IDLE_MAX / 2)));
+        assert!(!is_used_after(IDLE_MAX * 2));
     }
 }

@@ -97,6 +97,18 @@ async fn the_next_call_does_not_begin_at_nodes_that_hang() {
 }
 
 #[tokio::test]
+async fn queries_do_not_return_to_a_leader_that_hangs() {
+    let (leader, follower) = (Fake::start().await, Fake::start().await);
+    *follower.node.leader.lock().unwrap() = Some(leader.reference("anna"));
+    leader.will(Step::Hang);
+    let mut client = client(&[&leader, &follower], 20_000);
+    for _ in 0..50 {
+        client.query(ENTRY, false).await.unwrap();
+    }
+    assert_eq!(leader.node.queries.lock().unwrap().len(), 1);
+}
+
+#[tokio::test]
 async fn registering_may_be_repeated_freely_and_leaves_no_doubt() {
     let node = Fake::start().await;
     let unknown = || Step::Refuse(refusal(ErrorKind::OutcomeUnknown, "no majority confirmed"));
