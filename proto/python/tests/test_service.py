@@ -9,6 +9,7 @@ import time
 import types
 from datetime import datetime, timezone
 from pathlib import Path
+from unittest.mock import Mock
 
 import google_crc32c
 import grpc
@@ -800,3 +801,16 @@ threading.Timer(0.2, lambda: signal.pthread_kill(threading.get_ident(), signal.S
 wait_for_order()
 """
     assert run_python(program) == (0, "")
+
+
+def test_a_query_is_not_run_after_its_caller_has_gone(make, monkeypatch):
+    daemon = make()
+    daemon.shake_hands()
+    queries = []
+    monkeypatch.setattr(daemon.service.machine, "query", lambda text: queries.append(text) or (OK, b""))
+    call = wire.message("state_machine.v1.QueryRequest")(epoch=daemon.epoch, query=b"late")
+    context = Mock(peer=lambda: "unix:", is_active=lambda: False, abort=Mock(side_effect=grpc.RpcError))
+    with pytest.raises(grpc.RpcError):
+        daemon.service.Query(call, context)
+    daemon.ask(b"in time")
+    assert queries == [b"in time"]

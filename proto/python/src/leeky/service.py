@@ -215,6 +215,9 @@ class Service:
 
     def Query(self, call: Any, context: Any) -> Any:
         with self.turn(context, call.epoch) as machine:
+            # Under overload, queries that have timed out while they waited would delay all others, and the entries.
+            if not context.is_active():
+                refuse(context, _Code.UNAVAILABLE, "BUSY", "the caller has gone")
             if call.min_index > machine.applied:
                 refuse(context, _Code.UNAVAILABLE, "BEHIND", f"entry {call.min_index} is not applied yet")
             try:
