@@ -94,6 +94,18 @@ def test_an_entry_whose_answer_is_lost_is_applied_once():
     assert len({ask.address for ask in cluster.asked[1:4]}) == 3, "each node is tried once in a round"
 
 
+def test_a_write_succeeds_after_a_night_that_has_ended_session_and_connection():
+    cluster = Cluster()
+    for _ in range(3):
+        cluster.now += 1000
+        cluster.put()
+    assert len(cluster.sessions) == 1, "a session that is used is kept"
+    cluster.now += 8 * 3600
+    cluster.sessions.clear()
+    cluster.answers = [SILENT]
+    assert cluster.put() == b"4"
+
+
 @pytest.mark.parametrize("failure", [SILENT, refusal("OUTCOME_UNKNOWN")])
 def test_the_next_call_does_not_begin_at_nodes_that_took_all_the_time(failure):
     class TwoHang(Cluster):
@@ -109,6 +121,35 @@ def test_the_next_call_does_not_begin_at_nodes_that_took_all_the_time(failure):
         with pytest.raises(NotWritten):
             cluster.put()
     assert cluster.put() == b"1"
+
+
+def test_queries_do_not_return_to_a_leader_that_hangs():
+    cluster = Cluster(SILENT)
+    cluster.do = lambda _: reply("Query", kind=OK, leader={"address": "n1:1"})
+    for pause in (0, 0, calls.AVOID_SECONDS + 1, 0):
+        cluster.now += pause
+        cluster.run(cluster.calls.query(b"x"))
+    assert [ask.address for ask in cluster.asked] == ["n1:1", "n2:1", "n2:1", "n2:1", "n1:1"]
+
+
+def test_a_call_with_a_short_timeout_goes_on_to_the_next_node():
+    cluster = Cluster(REFUSED)
+    cluster.calls = calls.Calls(0.1, lambda: cluster.now)
+    assert cluster.put() == b"1"
+
+
+def test_a_late_status_of_another_cluster_does_not_replace_the_first_cluster():
+    cluster = Cluster(clusters=(b"", b"", b""))
+    cluster.put()
+    cluster.clusters = (b"", b"other", b"")
+    cluster.put()
+    assert cluster.asked[-1].request.cluster_id == b"c"
+
+
+def test_an_error_says_that_no_name_has_resolved(monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [])
+    with pytest.raises(NotWritten, match="no endpoint has resolved"):
+        Client("mistyped", timeout=1).query("x")
 
 
 def test_nodes_that_have_refused_at_once_are_asked_before_one_that_hangs():

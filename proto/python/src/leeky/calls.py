@@ -38,7 +38,8 @@ RETRY_AFTER_SECONDS_MAX = 1.0
 #: How long to try when nothing listens at any address, or no node accepts us. A daemon that restarts is back by then.
 REFUSED_PATIENCE_SECONDS = 1.0
 
-#: With less time left no attempt begins: it would turn "not written" into "unknown".
+#: With less time left no attempt begins: it would turn "not written" into "unknown". At most a quarter of the
+#: timeout, so that a short call can still go on to another node.
 LAST_ATTEMPT_SECONDS = 0.1
 
 #: The same for another round of an entry that surely is not written so far; at most a quarter of the timeout.
@@ -54,6 +55,9 @@ AVOID_SECONDS = 60.0
 #: Sessions that wait for their next entry. There are as many as calls at the same time.
 SESSIONS_MAX = 1024
 
+#: A session that was idle for so long is not used again: half the default of ``SessionTimeout``. After a long pause,
+#: both the session and the connection may have ended, and the outcome of the first entry would be unknown.
+SESSION_IDLE_SECONDS_MAX = 1800.0
 
 #: Addresses in the text of an error.
 REASONS_MAX = 5
@@ -163,8 +167,8 @@ class _SessionExpired(NotWritten):
 class _Session:
     """A number that the cluster gave, under which it recognises a retry. It serves one entry at a time."""
 
-    def __init__(self, number: int) -> None:
-        self.number, self.sequence = number, 0
+    def __init__(self, number: int, now: float) -> None:
+        self.number, self.sequence, self.used_at = number, 0, now
 
 
 class Calls:
@@ -189,7 +193,10 @@ class Calls:
                 session = self._sessions.pop()
             except IndexError:
                 opened = yield from self._perform("RegisterSession", {}, deadline)
-                session = _Session(opened.session)
+                session = _Session(opened.session, self._now())
+            if self._now() - session.used_at > SESSION_IDLE_SECONDS_MAX:
+                continue
+            session.used_at = self._now()
             session.sequence += 1
             # The session has no other entry under way, so all results below this one have arrived.
             fields = {
@@ -226,6 +233,7 @@ class Calls:
             yield from self._compare_clusters(deadline)
         begun, pause = self._now(), PAUSE_SECONDS[0]
         patience = ATTEMPT_SECONDS + SECONDS_PER_BYTE * len(fields.get("entry", b""))
+        last_attempt = min(LAST_ATTEMPT_SECONDS, self._seconds / 4)
         heard: dict[str, Failure] = {}
         doubt = ""
         is_hopeless = True
@@ -243,7 +251,7 @@ class Calls:
                     queue.sort(key=lambda address: max(self._avoided.get(address, begun), begun))
                     continue
                 left = deadline - self._now()
-                if left <= (LAST_ATTEMPT_SECONDS if heard else 0):
+                if left <= (last_attempt if heard else 0):
                     break
                 address = queue.pop(0)
                 tried.add(address)
@@ -259,6 +267,9 @@ class Calls:
                     self._home = address
                     # A leader that is none of the endpoints may be out of our reach: the others forward to it.
                     self._leader = reply.leader.address if reply.leader.address in self._addresses else ""
+                    # A follower also answers queries while the state machine of its leader hangs.
+                    if method == "Query" and self._avoided.get(self._leader, begun) > begun:
+                        self._leader = ""
                     return reply
                 if reply.kind == "OTHER_CLUSTER":
                     # Another cluster may have taken a node's old address. Go on, unless the endpoints still name it.
@@ -288,7 +299,9 @@ class Calls:
             until = min(deadline, begun + REFUSED_PATIENCE_SECONDS) if is_hopeless else deadline
             next_round = self._now() + wait
             reserve = min(LAST_WRITE_ROUND_SECONDS, self._seconds / 4) if method == "PutEntry" and not doubt else 0
-            if next_round + LAST_ATTEMPT_SECONDS >= until or next_round + reserve >= deadline:
+            if next_round + last_attempt >= until or next_round + reserve >= deadline:
+                if not heard and not self._addresses:
+                    raise NotWritten(f"{_error(heard, doubt)}, because no endpoint has resolved. Check their names")
                 raise _error(heard, doubt)
             yield Sleep(wait)
 
@@ -318,7 +331,9 @@ class Calls:
                 raise NotWritten(f"the endpoints belong to several clusters: {places}. Nothing was written")
             if not clusters:
                 return
-            ((self._cluster, self._home),) = clusters.items()
+            ((cluster, self._home),) = clusters.items()
+            # An earlier answer may have come from another cluster, and the sessions belong to that one.
+            self._cluster = self._cluster or cluster
         self._is_compared = True
 
 
