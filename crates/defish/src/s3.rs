@@ -35,7 +35,7 @@ use headers::with_header;
 use request::Response;
 use uploads::upload_of;
 
-/// The region that clients are told. They may sign for any other one, too.
+/// The region that clients are told. They may sign for any other name of small letters, digits and hyphens.
 pub const REGION: &str = "us-east-1";
 
 /// What a client hears if the log does not count enough of the nodes that have taken its bytes.

@@ -137,6 +137,11 @@ def files():
     assert connection.getresponse().status == 200
     got = other.head_object(Bucket="one", Key="packed")
     assert (got.get("ContentEncoding"), got["CacheControl"]) == ("gzip", "private,no-store"), got
+    for encodings in ("gzip,br", "gzip, br"):
+        one.put_object(Bucket="one", Key="packed", Body=b"", ContentEncoding=encodings)
+        got = other.head_object(Bucket="one", Key="packed")
+        assert got["ContentEncoding"] == encodings, got
+    assert other.get_object_attributes(Bucket="one", Key="packed", ObjectAttributes=["ETag"])["LastModified"] == got["LastModified"]
     # boto3 takes only ASCII in `Metadata`. It sends other headers as UTF-8, and reads them as Latin-1.
     unchecked = client(sys.argv[1])
     unchecked.meta.events.register("before-call.s3", lambda params, **_: params["headers"].update({"x-amz-meta-who": "Zoë 日本"}))
@@ -403,6 +408,9 @@ def signed_headers():
         assert answer_to("PUT", address.replace("who=me", "who=you")).status == 403
         assert answer_to("PUT", address + "&x-amz-copy-source=one%2Fc").status == 403
     assert send("PUT", "/one/signed?Content-Type=a%2Fb&Cache-Control=private", {"Content-Type": "a/b"}, presigned=True) == 200
+    assert send("PUT", "/one/signed?response-content-type=a%2Fb", presigned=True) == 200
+    wrongly_signed = answer_to("GET", presign(version_4, "PUT", "/one/signed"))
+    assert "secret key" in ElementTree.parse(wrongly_signed).findtext("Message", "")
     for data, status in [(b"", 200), (b"not empty", 400)]:
         assert send("PUT", "/one/signed?Content-MD5=1B2M2Y8AsgTpgAmY7PhCfg%3D%3D%0A", data=data, presigned=True) == status
     assert send("PUT", "/one/signed?If-None-Match=%2A", {"If-None-Match": "*"}, presigned=True) == 412

@@ -127,6 +127,7 @@ def test_files(cluster, page):
         pictures_show_and_sound_plays,
         a_wrong_clock_is_explained,
         a_reader_of_one_bucket_cannot_write_or_look_elsewhere,
+        the_error_of_a_proxy_leaves_the_outcome_open,
         a_node_that_hangs_is_not_shown_as_healthy,
         a_node_that_is_gone_is_explained,
     ]:
@@ -364,6 +365,15 @@ def a_reader_of_one_bucket_cannot_write_or_look_elsewhere(visitor, page):
         assert b"a week at most" in curl(visitor.presign("GET", path, seconds=8 * 24 * 3600))
     visitor.open("photos/")
     visitor.reads("Your key does not allow this")
+
+
+def the_error_of_a_proxy_leaves_the_outcome_open(visitor, page):
+    page.route("**/*X-Amz-Signature*", lambda route: route.fulfill(status=504, body="Gateway Timeout"))
+    visitor.press("Buckets", role="link")
+    visitor.reads("whether your last change was made")
+    page.unroute_all()
+    visitor.open("private/")
+    expect(page.locator("#message")).not_to_contain_text("does not answer")
 
 
 def a_node_that_hangs_is_not_shown_as_healthy(visitor, page):

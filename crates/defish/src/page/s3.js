@@ -52,7 +52,8 @@ function explain(request) {
   const [xml, nodeTime] = [parseXml(request.responseText), new Date(request.getResponseHeader("date") ?? Date.now())];
   const isClockWrong = request.status === 403 && Math.abs(nodeTime - Date.now()) > (SIGNED_SECONDS - 5) * 1000;
   if (isClockWrong) return `Your clock and that of the node differ: there it is ${nodeTime.toLocaleString()}. Set the wrong one right.`;
-  const code = request.status === 0 ? "NoAnswer" : field(xml, "Code");
+  // An error 5xx without a code comes from a proxy, and the node may have done the work.
+  const code = field(xml, "Code") || (request.status === 0 || request.status >= 500 ? "NoAnswer" : "");
   const next = request.status >= 500 ? "Try again in a moment, or on another node." : "Correct that, and try again.";
   return ADVICE[code] ?? `The node says: ${field(xml, "Message") || code || request.status}. ${next}`;
 }

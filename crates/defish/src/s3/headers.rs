@@ -65,10 +65,10 @@ pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
     // `aws-chunked` describes only the transfer of this request, not the stored bytes, so remove it from the encodings.
     if let Some(list) = kept.remove("content-encoding") {
         let list = String::from_utf8_lossy(&list);
-        let encodings = list.split(',').map(str::trim);
-        let encodings: Vec<&str> = encodings.filter(|it| *it != "aws-chunked").collect();
-        if !encodings.is_empty() {
-            kept.insert("content-encoding".to_owned(), encodings.join(", ").into());
+        let encodings = list.split(',').filter(|it| it.trim() != "aws-chunked");
+        let list = Vec::from_iter(encodings).join(",");
+        if !list.is_empty() {
+            kept.insert("content-encoding".to_owned(), list.trim().into());
         }
     }
     kept
@@ -78,11 +78,11 @@ pub fn headers_to_keep(headers: &HeaderMap) -> Headers {
 ///
 /// Of the request's `params`, one such as `response-content-type=text/plain` overrides a standard header.
 pub fn describe(file: &File, params: &[(String, String)]) -> HeaderMap {
-    let (mut headers, modified) = (HeaderMap::new(), fmt_http_date(whole_seconds(file.date)));
+    let mut headers = HeaderMap::new();
     set(&mut headers, "accept-ranges", "bytes");
     set(&mut headers, "content-type", "binary/octet-stream");
     set(&mut headers, "etag", format!("\"{}\"", file.etag));
-    set(&mut headers, "last-modified", modified);
+    set(&mut headers, "last-modified", last_modified(file));
     for (name, value) in &file.headers {
         if !name.starts_with(CHECKSUM_PREFIX) {
             set(&mut headers, name, value);
@@ -95,6 +95,11 @@ pub fn describe(file: &File, params: &[(String, String)]) -> HeaderMap {
         }
     }
     headers
+}
+
+/// The date of a file, as the value of a header.
+pub fn last_modified(file: &File) -> String {
+    fmt_http_date(whole_seconds(file.date))
 }
 
 /// The checksums of a file, as headers.

@@ -9,7 +9,7 @@ use s3s::{S3Result, s3_error};
 
 use super::access::is_for;
 use super::checks::as_header;
-use super::headers::checksums;
+use super::headers::{checksums, last_modified, set};
 use super::request::{Request, Response, upload_id};
 use super::uploads::upload_of;
 use super::xml::{Xml, date, is_forbidden};
@@ -154,7 +154,7 @@ impl Node {
         // The size and the checksum of each part are in its record in the index.
         let mut records = self.index.parts(ids.clone()).await?;
         let page = Vec::from_iter(ids.iter().filter_map(|id| records.remove(id)));
-        Xml::response("GetObjectAttributesResponse", |xml| {
+        let mut response = Xml::response("GetObjectAttributesResponse", |xml| {
             xml.add("ETag", &file.etag);
             if !sums.is_empty() {
                 xml.group("Checksum", |xml| xml.add_checksums(sums));
@@ -178,7 +178,9 @@ impl Node {
             }
             xml.add("StorageClass", "STANDARD");
             xml.add("ObjectSize", file.size);
-        })
+        })?;
+        set(&mut response.headers, "last-modified", last_modified(file));
+        Ok(response)
     }
 }
 

@@ -205,19 +205,27 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     if let Some(header) = condition.filter(|_| head.status == StatusCode::PRECONDITION_FAILED) {
         text = with_element(&text, "Condition", header);
     }
-    // The S3 library gives these errors no message.
-    for (code, sentence) in [
-        ("InvalidBucketName", BUCKET_NAMES),
-        ("KeyTooLongError", "a name has at most 1,024 bytes"),
-        (
-            "InvalidPolicyDocument",
-            "the policy of the form cannot be read. Perhaps a number is in quotes",
-        ),
-    ] {
-        let explained = format!("{code}</Code><Message>{sentence}</Message></Error>");
-        text = text.replace(&format!("{code}</Code></Error>"), &explained);
+    // The S3 library gives some errors no message. git-annex cannot read such an error.
+    let before_end = text.strip_suffix("</Code></Error>").unwrap_or_default();
+    if let Some((_, code)) = before_end.split_once("<Code>") {
+        text = with_element(&text, "Message", default_message(code));
     }
     Response::from_parts(head, with_element(&text, "RequestId", id).into())
+}
+
+/// The message for an error that has only a code.
+fn default_message(code: &str) -> &str {
+    match code {
+        "InvalidBucketName" => BUCKET_NAMES,
+        "KeyTooLongError" => "a name has at most 1,024 bytes",
+        "InvalidPolicyDocument" => {
+            "the policy of the form cannot be read. Perhaps a number is in quotes"
+        }
+        "SignatureDoesNotMatch" => {
+            "the signature is wrong. Check the secret key, and that no proxy changes the path or the header Host"
+        }
+        _ => code,
+    }
 }
 
 /// The XML of an error with one more element, whose text must need no escapes.

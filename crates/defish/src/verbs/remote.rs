@@ -262,11 +262,11 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     let xml = read_xml(answer).await;
     let code = element(&xml, "Code");
     let sentence = match (code.as_deref(), element(&xml, "Message")) {
-        (Some(code), Some(message)) => format!("{message} ({code})"),
-        (Some(code @ "SignatureDoesNotMatch"), None) => {
+        (Some(code @ "SignatureDoesNotMatch"), _) => {
             format!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
         }
-        (Some(code), None) => format!("refused: {code}"),
+        (Some(code), Some(message)) if message != code => format!("{message} ({code})"),
+        (Some(code), _) => format!("refused: {code}"),
         // A proxy answers so also if the node has done the work.
         _ if status.is_server_error() => format!(
             "{status}: the outcome is not known. Try again, unless it is a lock: then first look who has it"
