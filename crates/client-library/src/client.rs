@@ -655,7 +655,7 @@ impl Client {
         let Some(leader) = Leader::from_reference(reply.leader()) else {
             return;
         };
-        // A follower also answers queries while the state machine of its leader hangs.
+        // Stay away from a leader that was slow lately. A follower's answer to a query does not show that its leader works again.
         let may_hang = || matches!(reply, Reply::Query(_)) && self.is_avoided(leader.address);
         if leader.address == answered {
             self.leader = Some(leader);

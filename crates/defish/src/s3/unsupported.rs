@@ -81,7 +81,7 @@ pub fn check_request(request: &Request) -> S3Result<()> {
 /// also come as a header, since only that is evaluated.
 fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
-    // Bun signs the type of an upload as `response-content-type`, which has an effect only on a download.
+    // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
     let is_stored = STORED_HEADERS.contains(&name.strip_prefix("response-").unwrap_or(name));
     match name.starts_with("if-") {
         true => request.header(name) == Some(value),

@@ -267,7 +267,7 @@ class Calls:
                     self._home = address
                     # A leader that is none of the endpoints may be out of our reach: the others forward to it.
                     self._leader = reply.leader.address if reply.leader.address in self._addresses else ""
-                    # A follower also answers queries while the state machine of its leader hangs.
+                    # Stay away from a leader that was slow lately: a follower's answer does not show that it works.
                     if method == "Query" and self._avoided.get(self._leader, begun) > begun:
                         self._leader = ""
                     return reply
