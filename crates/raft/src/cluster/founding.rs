@@ -166,6 +166,8 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
         // `asks`: this node is the one that may found a cluster, and has not heard of an existing one.
         if facts.asks() && !has_founded {
             ask_about_disks(&mut facts, &shared, &members, began).await;
+            // The answers may have taken long, and gossip may have named a cluster meanwhile.
+            note_clusters(&mut facts, shared.id, &view.borrow(), is_told_to_found);
         }
         let step = facts.decide(began.elapsed());
         match step {
@@ -283,15 +285,25 @@ fn show_waiting(shared: &DaemonState, standing: &str, why: &str, logged: &mut St
 }
 
 fn note_gossip(facts: &mut FoundingFacts, own: NodeId, view: &MemberView, is_told_to_found: bool) {
-    let others = || view.nodes.iter().filter(|(node, _)| **node != own);
+    let mut others = view.nodes.iter().filter(|(node, _)| **node != own);
     facts.see_members(
         view.first_introducer || is_told_to_found,
-        others().any(|(_, member)| member.alive && !member.announced),
+        others.any(|(_, member)| member.alive && !member.announced),
     );
+    note_clusters(facts, own, view, is_told_to_found);
+}
+
+fn note_clusters(
+    facts: &mut FoundingFacts,
+    own: NodeId,
+    view: &MemberView,
+    is_told_to_found: bool,
+) {
     // A node without a cluster believes gossip in plain text, so anybody could stop the founding that a person has ordered. What
     // other nodes answer still counts, because they show certificates of the same authority.
     if !is_told_to_found {
-        for cluster in others().filter_map(|(_, member)| member.cluster) {
+        let others = view.nodes.iter().filter(|(node, _)| **node != own);
+        for cluster in others.filter_map(|(_, member)| member.cluster) {
             facts.see_cluster(cluster);
         }
     }
@@ -362,18 +374,23 @@ mod tests {
         assert!(!facts.asks());
     }
 
-    #[test]
-    fn gossip_of_a_cluster_does_not_stop_what_a_person_has_ordered() {
-        let stranger = membership::Member {
+    fn view_of_second_node(cluster: Option<ClusterId>) -> MemberView {
+        let second = membership::Member {
             alive: true,
             health: "alive",
             announced: true,
-            cluster: Some(ClusterId(7)),
+            cluster,
         };
-        let view = MemberView {
-            nodes: [(NodeId(2), stranger)].into(),
+        MemberView {
+            nodes: [(NodeId(2), second)].into(),
+            first_introducer: true,
             ..MemberView::default()
-        };
+        }
+    }
+
+    #[test]
+    fn gossip_of_a_cluster_does_not_stop_what_a_person_has_ordered() {
+        let view = view_of_second_node(Some(ClusterId(7)));
         for is_ordered in [false, true] {
             let mut facts = introducer();
             facts.see_empty(at(0));
@@ -381,6 +398,38 @@ mod tests {
             let founds = facts.decide(WINDOW) == Found { alone: false };
             assert_eq!(founds, is_ordered);
         }
+    }
+
+    #[tokio::test]
+    async fn a_cluster_that_is_named_while_a_node_is_asked_stops_the_founding() {
+        let (inbox, mut for_core) = tokio::sync::mpsc::channel(1);
+        let config = Arc::new(Config {
+            introducer: true,
+            found_alone: true,
+            ..Config::default()
+        });
+        let mut shared = crate::shared::tests::new_node();
+        (shared.inbox, shared.config) = (inbox, config);
+        let shared = Arc::new(shared);
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, name) = (listener.local_addr().unwrap(), String::new());
+        let address = crate::shared::addresses::Address { address, name };
+        shared
+            .addresses
+            .learn(NodeId(2), address, &Default::default());
+        let (gossip, view) = watch::channel(Arc::new(view_of_second_node(None)));
+        let second_node = async {
+            let _connection = listener.accept().await;
+            gossip.send_replace(Arc::new(view_of_second_node(Some(ClusterId(7)))));
+            // `run` ends when nobody sends gossip any more.
+            drop(gossip);
+        };
+        let both = async { tokio::join!(run(shared.clone(), view), second_node) };
+        tokio::time::timeout(Duration::from_secs(60), both)
+            .await
+            .unwrap();
+        assert!(for_core.try_recv().is_err(), "it has founded a cluster");
+        assert!(locked(&shared.founding).starts_with("joining"));
     }
 
     #[test]
