@@ -223,7 +223,7 @@ async fn listen(address: SocketAddr, port_key: &str) -> anyhow::Result<TcpListen
 /// A task that writes the addresses of the known members to `home`, the daemon's folder, when they change. The next start can
 /// then join through them if no seed node answers. `driver` is the handle to the gossip loop, which publishes each change.
 async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::Result<()> {
-    let mut stored = home.last_known();
+    let (mut stored, mut has_failed) = (home.last_known(), false);
     loop {
         tokio::select! {
             () = driver.shutdown.cancelled() => return Ok(()),
@@ -242,15 +242,20 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
                 });
             }
         }
-        if members == stored {
+        if members == stored && !has_failed {
             continue;
         }
         stored.clone_from(&members);
         let home = home.clone();
         let written = wire::task::spawn_blocking(move || home.store_last_known(&members)).await?;
-        if let Err(error) = written {
-            tracing::warn!("[MEMBER] the known members were not written down: {error:#}");
+        if let Err(error) = &written {
+            if !has_failed {
+                tracing::warn!("[MEMBER] the known members were not written down: {error:#}");
+            }
+            // Try again after the pause.
+            driver.published.mark_changed();
         }
+        has_failed = written.is_err();
         // Pause, so that frequent changes cause few disk writes.
         tokio::select! {
             () = driver.shutdown.cancelled() => return Ok(()),

@@ -202,6 +202,7 @@ async fn prepare(
             return ending.map(Break);
         }
     }
+    let files = lost_log::files(config).await?;
     // A lost log is handled only after the ports are bound, because such a node must still answer `status` requests.
     let directory_or_lost_log = match lost_log::detect(config)? {
         Some(lost) => Err(lost),
@@ -212,7 +213,7 @@ async fn prepare(
         Ok(directory) => directory,
         Err(lost) => {
             return Ok(Break(
-                lost_log::wait(lost, config, &listeners, shutdown).await?,
+                lost_log::wait(lost, files, config, &listeners, shutdown).await?,
             ));
         }
     };
@@ -249,6 +250,7 @@ async fn open_or_repair(
 ) -> anyhow::Result<ControlFlow<Ending, (Opened, u64)>> {
     let mut repairs = 0;
     loop {
+        let files = lost_log::files(config).await?;
         let (folder, settings) = (directory.clone(), config.clone());
         let open = move || directory::open(&folder, &settings, new_id);
         let error = match wire::task::spawn_blocking(open).await? {
@@ -260,7 +262,7 @@ async fn open_or_repair(
         let error = match lost_log::from_error(error) {
             Ok(lost) => {
                 return Ok(Break(
-                    lost_log::wait(lost, config, listeners, shutdown).await?,
+                    lost_log::wait(lost, files, config, listeners, shutdown).await?,
                 ));
             }
             Err(error) => error,

@@ -369,3 +369,41 @@ fn a_node_of_a_cluster_that_was_left_behind_says_how_it_joins_the_new_one() {
     cluster.wait_for_voters(3, SOON);
     assert_ne!(cluster.cluster_id(), old);
 }
+
+#[test]
+fn a_folder_that_comes_back_during_the_start_is_noticed() {
+    let mut cluster = written(1);
+    let (raft, aside) = (folder(&cluster, 1, "raft"), cluster.folder().join("aside"));
+    for _ in 0..5 {
+        cluster.kill(1);
+        std::fs::rename(&raft, &aside).unwrap();
+        cluster.start_process(1, Process::Raft);
+        // The port opens just after the loss was detected. A pause in this loop would miss that moment.
+        let deadline = Instant::now() + SOON;
+        while std::net::TcpStream::connect(cluster.address(1)).is_err() {
+            assert!(Instant::now() < deadline, "the port stays closed");
+        }
+        std::fs::rename(&aside, &raft).unwrap();
+        let ended = cluster.exited(1, Process::Raft, SOON);
+        assert_eq!(ended.code(), Some(START_AGAIN));
+    }
+}
+
+#[test]
+fn the_known_members_are_written_when_the_disk_takes_them_again() {
+    let mut cluster = Cluster::new(2);
+    let file = folder(&cluster, 1, "member/last-known-members");
+    let in_the_way = file.with_extension("tmp");
+    std::fs::create_dir_all(&in_the_way).unwrap();
+    cluster.start_process(1, Process::Member);
+    cluster.start_process(2, Process::Member);
+    cluster.eventually("the write fails", SOON, |it| {
+        it.log(1, Process::Member).find("were not written down")
+    });
+    std::fs::remove_dir(in_the_way).unwrap();
+    cluster.eventually("it is repeated", SOON, |it| {
+        std::fs::read_to_string(&file)
+            .ok()?
+            .find(&it.node(2).ip.to_string())
+    });
+}

@@ -22,7 +22,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -73,8 +72,11 @@ pub fn from_error(error: anyhow::Error) -> Result<MemoryLost, anyhow::Error> {
 /// Runs instead of the normal daemon if this node's log is missing or outdated (`lost` has the details). The node has forgotten its
 /// votes and acknowledgements, so it must not take part in Raft. It answers only `status` requests, until the log is back, the cluster
 /// can go on without this node's id, or `shutdown` resolves. Returns how the daemon must end.
+///
+/// `files_at_start` must be listed before the loss is detected. Otherwise a log that comes back in between would never be noticed.
 pub async fn wait(
     lost: MemoryLost,
+    files_at_start: Files,
     config: &Arc<Config>,
     listeners: &Listeners,
     shutdown: impl Future<Output = ()>,
@@ -90,7 +92,7 @@ pub async fn wait(
     let service = &OutOfService::new(shared, "no-memory", refusal);
     let waiting = Waiting { lost, service };
     tokio::select! {
-        ending = service.serve_during(listeners, waiting.run()) => ending,
+        ending = service.serve_during(listeners, waiting.run(files_at_start)) => ending,
         () = shutdown => Ok(Ending::Stopped),
     }
 }
@@ -103,11 +105,10 @@ struct Waiting<'a> {
 impl Waiting<'_> {
     /// This node has lost its log, and waits. This checks once a second whether one of three things has happened, and then returns how
     /// the daemon must end: somebody has put the log back, an operator has removed the node, or the cluster works without it.
-    async fn run(&self) -> anyhow::Result<Ending> {
+    async fn run(&self, files_at_start: Files) -> anyhow::Result<Ending> {
         let (config, id) = (&self.service.shared.config, self.lost.node_id);
         let folder = config.data_dir.join(FOLDER);
         let began = Instant::now();
-        let files_at_start = files(&folder).await?;
         let mut files_last_time = files_at_start.clone();
         loop {
             let answers = self.ask_others().await;
@@ -117,7 +118,7 @@ impl Waiting<'_> {
             // majority follows a leader without it.
             let others_have_leader =
                 most(&of_our_cluster, |it| self.lost.may_begin_anew(Some(*it)));
-            let files_now = files(&folder).await?;
+            let files_now = files(config).await?;
             if files_now != files_at_start {
                 // Restart to read the folder, but only when it has stopped changing: somebody may still be copying files.
                 if files_now == files_last_time {
@@ -187,10 +188,12 @@ impl Waiting<'_> {
     }
 }
 
-/// Lists the files in `folder` with name, length and time of the last change, sorted, and without the lock file. Two such lists show
-/// whether somebody has changed the folder.
-async fn files(folder: &Path) -> anyhow::Result<Vec<(OsString, u64, Option<SystemTime>)>> {
-    let folder = folder.to_owned();
+/// The name, the length and the time of the last change of each file, sorted.
+type Files = Vec<(OsString, u64, Option<SystemTime>)>;
+
+/// Lists the folder of `raft`, without the lock file. Two such lists show whether somebody has changed the folder.
+pub async fn files(config: &Config) -> anyhow::Result<Files> {
+    let folder = config.data_dir.join(FOLDER);
     let listed = wire::task::spawn_blocking(move || {
         // A missing folder counts as empty.
         let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
