@@ -110,6 +110,8 @@ pub struct Disk {
     failure_logged: Mutex<Option<Instant>>,
     /// Locked while this process has the folder.
     lock: File,
+    /// The folder `parts` that this process syncs.
+    parts_folder: Arc<File>,
 }
 
 impl Disk {
@@ -141,12 +143,12 @@ impl Disk {
             let _ = fs::remove_file(unfinished?.path());
         }
         let (to_store, arriving) = mpsc::channel();
-        let parts_folder = File::open(folder.join("parts")).with_context(name)?;
+        let parts_folder = Arc::new(File::open(folder.join("parts")).with_context(name)?);
         // This store will offer the parts that it finds. But the last process may have died before it had synced a name or a repair, and
         // a person may have copied parts here. After a failure the store still serves: it may have the last copies.
         has_sync_failed |= !ids.is_empty() && sync_whole_disk(&parts_folder).is_err();
-        let store = folder.to_owned();
-        std::thread::spawn(move || sync_parts_in_rounds(&store, &parts_folder, &arriving));
+        let (store, parts) = (folder.to_owned(), parts_folder.clone());
+        std::thread::spawn(move || sync_parts_in_rounds(&store, &parts, &arriving));
         if has_sync_failed {
             tracing::error!(
                 "check this disk: a sync has failed before this start. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
@@ -167,6 +169,7 @@ impl Disk {
             write_failed: Mutex::new(has_sync_failed.then(Instant::now)),
             failure_logged: Mutex::default(),
             lock,
+            parts_folder,
         })
     }
 
@@ -214,9 +217,12 @@ impl Disk {
     /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one.
     pub fn check_in_place(&self) -> io::Result<()> {
         let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
-        let folders = [fs::metadata(&self.folder), self.lock.metadata()];
-        let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
-        let is_replaced = matches!(folders, [Ok(now), Ok(opened)] if now != opened);
+        let is_other = |name, opened: &File| {
+            let folders = [fs::metadata(self.folder.join(name)), opened.metadata()];
+            let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
+            matches!(folders, [Ok(now), Ok(opened)] if now != opened)
+        };
+        let is_replaced = is_other(".", &self.lock) || is_other("parts", &self.parts_folder);
         if is_replaced || ["mark", "parts", "incoming"].into_iter().any(is_gone) {
             let what = "was replaced, or something in it was removed: the file store begins again";
             return Err(io::Error::other(format!(
@@ -836,6 +842,10 @@ mod tests {
         other.note_failed_write(ErrorKind::NotFound.into());
         fs::create_dir(folder.join("incoming")).unwrap();
         assert!(other.is_writable(Instant::now()), "at once");
+        other.check_in_place().unwrap();
+        fs::rename(folder.join("parts"), folder.join("old")).unwrap();
+        fs::create_dir(folder.join("parts")).unwrap();
+        assert!(other.check_in_place().is_err(), "it would sync the old one");
     }
 
     #[tokio::test]
