@@ -48,6 +48,8 @@ pub struct Failures {
     last: HashMap<u64, Instant>,
     /// When each was last slow. Only readers avoid slow stores: if uploads did, their copies would have to move later.
     slow: HashMap<u64, Instant>,
+    /// How long all uploads through this node have waited for each to take more bytes.
+    upload_waits: HashMap<u64, Duration>,
     /// Those that have failed the last [`Node::is_there`], so that clients and the keeper need not wait for them. The value is the
     /// incarnation number (`start`) that the store had then.
     silent: HashMap<u64, u64>,
@@ -75,6 +77,27 @@ impl Node {
         if begun.elapsed() >= SLOW_READ {
             locked(&self.failures).slow.insert(store, Instant::now());
         }
+    }
+
+    /// Adds to the time for which uploads have waited for a store.
+    pub fn note_upload_wait(&self, store: u64, time: Duration) {
+        let waits = &mut locked(&self.failures).upload_waits;
+        *waits.entry(store).or_default() += time;
+    }
+
+    /// These times for Prometheus, by the addresses of the stores. With them an operator finds a slow disk or link.
+    pub async fn upload_wait_metrics(&self) -> String {
+        let stores = self.index.stores().await.unwrap_or_default();
+        let waits = &locked(&self.failures).upload_waits;
+        let wait = |store: &Store| waits.get(&store.id).map_or(0.0, Duration::as_secs_f64);
+        let name = "defish_upload_wait_seconds_total";
+        let mut text =
+            format!("# HELP {name} Time that uploads have waited.\n# TYPE {name} counter\n");
+        // A store that is leaving takes no uploads, and another one may have its address.
+        for store in stores.iter().filter(|it| !it.leaving) {
+            text += &format!("{name}{{store={:?}}} {}\n", store.address, wait(store));
+        }
+        text
     }
 
     /// Whether a store did not answer when it was last asked whether it is there.

@@ -93,5 +93,6 @@ async fn metrics(server: &Server) -> Response {
         Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
     };
     let connections = exposition("defish", &[&server.port]);
-    (health + &config::build_info("defish") + &connections).into_response()
+    let waits = server.node.upload_wait_metrics().await;
+    (health + &waits + &config::build_info("defish") + &connections).into_response()
 }

@@ -95,19 +95,43 @@ fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
 fn a_download_leaves_a_slow_disk_for_another_holder() {
     const BLOCKS: usize = 16;
     let mut files = Files::new(3);
-    let [here, slow_reads] = ["here", "slow-reads"].map(|it| files.file(it));
-    preload(&mut files, 3, "slow_reads");
-    files.cluster.set_for(3, "SLOW_READS", &slow_reads);
+    let [here, slow_disk] = ["here", "slow-disk"].map(|it| files.file(it));
+    preload(&mut files, 3, "slow_disk");
+    files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
     files.start();
     std::fs::write(&here, vec![7; BLOCKS << 20]).unwrap();
     files.says(1, &["put", &here, "photos/film"]);
     files
         .cluster
         .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
-    std::fs::write(&slow_reads, "").unwrap();
+    std::fs::write(&slow_disk, "").unwrap();
     files.says(3, &["get", "photos/film", &here]);
-    let count = std::fs::read(slow_reads).unwrap().len();
+    let count = std::fs::read(slow_disk).unwrap().len();
     assert!((1..BLOCKS).contains(&count), "{count}");
+}
+
+#[test]
+fn the_metrics_name_the_store_for_which_uploads_wait() {
+    let mut files = Files::new(3);
+    let [here, slow_disk] = ["here", "slow-disk"].map(|it| files.file(it));
+    preload(&mut files, 3, "slow_disk");
+    files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
+    files.start();
+    std::fs::write(&slow_disk, "").unwrap();
+    std::fs::write(&here, vec![7; 48 << 20]).unwrap();
+    let slow = files.s3(3).replace("http://", "");
+    files.cluster.eventually("it stands out", 2 * SOON, |_| {
+        files.says(1, &["put", &here, "photos/film"]);
+        let metrics = files.metrics(1);
+        let seconds = |store: &str| -> f64 {
+            let name = format!("defish_upload_wait_seconds_total{{store=\"{store}");
+            let lines = metrics.lines().filter(|it| it.starts_with(&name));
+            lines
+                .filter_map(|it| it.split_once(' ')?.1.parse::<f64>().ok())
+                .sum()
+        };
+        (seconds(&slow) > 1.0 + seconds("") / 2.0).then_some(())
+    });
 }
 
 #[test]

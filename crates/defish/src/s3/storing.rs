@@ -279,7 +279,11 @@ impl Replication {
                 STORE_PAUSE
             };
             // Most of the time there is room, and nobody waits.
+            let waits_since = (sender.capacity() == 0).then(Instant::now);
             let sent = timeout(pause, sender.send(piece.clone())).await;
+            if let Some(since) = waits_since {
+                self.node.note_upload_wait(*store, since.elapsed());
+            }
             if sent.is_err() && !is_spare {
                 tracing::warn!("store {store:016x} has delayed an upload for {pause:?}");
                 self.node.note_failure(*store);

@@ -1,4 +1,4 @@
-// For LD_PRELOAD: while the file that SLOW_READS names exists, opening a part takes two seconds, and adds a byte to that file.
+// For LD_PRELOAD: while the file that SLOW_DISK names exists, opening a part takes two seconds, and adds a byte to that file.
 
 #include <fcntl.h>
 #include <stdlib.h>
@@ -7,8 +7,8 @@
 #include <unistd.h>
 
 int open64(const char *path, int flags, mode_t mode) {
-    if (strstr(path, "/files/parts/")) {
-        int count = syscall(SYS_openat, AT_FDCWD, getenv("SLOW_READS"), O_WRONLY | O_APPEND);
+    if (strstr(path, "/files/parts/") || strstr(path, "/files/incoming/")) {
+        int count = syscall(SYS_openat, AT_FDCWD, getenv("SLOW_DISK"), O_WRONLY | O_APPEND);
         if (count >= 0 && write(count, ".", 1) == 1 && close(count) == 0) {
             sleep(2);
         }
