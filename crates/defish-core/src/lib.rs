@@ -48,6 +48,7 @@ use state_machine_sdk::{Entry, Outcome, StorageError};
 
 use execute::encode_answer;
 use model::{Command, Query};
+pub use query::answer;
 use records::Transaction;
 
 /// The version of what commands do. Other programs have much lower ones. So if a person starts one by mistake on the state of a file
@@ -118,7 +119,7 @@ impl Program for Defish {
             let sentence = "this is no question that the file store knows";
             return Ok(Outcome::rejected(sentence));
         };
-        encode_answer(query::answer(state, ask)).map(Outcome::Ok)
+        encode_answer(answer(state, ask)).map(Outcome::Ok)
     }
 
     fn wake(&self, state: &mut dyn Changes, entry: &Entry) -> Result<(), StorageError> {

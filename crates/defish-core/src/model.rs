@@ -772,8 +772,11 @@ kinds! {
 }
 
 /// Why a command or a query has no result.
-pub(crate) enum NotDone {
+#[derive(Debug)]
+pub enum NotDone {
+    /// Nothing was changed, and the caller hears why.
     Refused(Refusal),
+    /// The state cannot be read or written.
     Storage(StorageError),
 }
 

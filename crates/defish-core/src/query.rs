@@ -18,6 +18,9 @@ const UPLOAD_SUFFIX_BYTES: usize = 1 + size_of::<u64>();
 
 /// Answers a read-only query to the index of the S3 file store. `keys` is the key-value state that has the index's records. A *part*
 /// is a piece of a file, and a *store* is the folder of parts on one node.
+///
+/// # Errors
+/// The question is refused, or the state cannot be read.
 pub fn answer(keys: &dyn Keys, ask: Question) -> IndexResult {
     Ok(match ask {
         Question::Find(path) => Reply::Found(find(keys, &path)?),

@@ -7,16 +7,14 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
-use defish_core::Defish;
 use defish_core::limits::RECORDS;
 use defish_core::limits::TICKETS;
 use defish_core::model::{
-    Command, Found, Holder, Ids, Key, Order, Part, Parts, Path, Query, Question, Refusal, Reply,
-    Store, Stores, Why,
+    Command, Found, Holder, Ids, Key, NotDone, Order, Part, Parts, Path, Query, Question, Refusal,
+    Reply, Store, Stores, Why,
 };
 use raft_client::{Client, ClientError, Credentials, Endpoint, Options, connect, parse_endpoints};
-use state_machine_sdk::Outcome;
-use state_machine_sdk::stored::{Program as _, Reader};
+use state_machine_sdk::stored::Reader;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 use wire::calls::Calls;
@@ -106,12 +104,11 @@ impl LocalState {
     }
 
     fn query(&self, ask: Question) -> IndexResult {
-        let query = Query::bytes(ask);
-        match self.state.read(|keys| Defish.query(keys, &query)) {
-            Ok(Outcome::Ok(answer)) => decode(ResultKind::Ok, &answer),
-            Ok(_) => Err(refused("this node does not know its own question")),
+        match self.state.read(|keys| defish_core::answer(keys, ask)) {
+            Ok(reply) => Ok(reply),
+            Err(NotDone::Refused(refusal)) => Err(IndexError::Refused(refusal)),
             // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
-            Err(error) => {
+            Err(NotDone::Storage(error)) => {
                 static LOGGED: Once = Once::new();
                 LOGGED.call_once(|| tracing::error!("this node cannot read its state: {error}"));
                 let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";

@@ -107,7 +107,7 @@ impl S3Route for Node {
                 Ok(no_content)
             }
             ("DELETE", true) => {
-                self.delete_one(&request, path, found).await?;
+                self.delete_one(&request, path, found.file).await?;
                 Ok(no_content)
             }
             _ => not_implemented(),

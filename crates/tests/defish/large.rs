@@ -80,6 +80,8 @@ fn a_file_or_a_pipe_of_any_size_arrives_whole() {
             .unwrap();
         assert!(piped.status.success(), "{piped:?}");
         check("pipe", &bytes, parts_of_pipe);
+        let on_disk = files.says(1, &["store", "n1"]).lines().count();
+        assert_eq!(on_disk, if size < PART { 0 } else { 2 });
     }
 }
 

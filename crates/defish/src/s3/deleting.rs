@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::SystemTime};
 
 use defish_core::limits::RECORDS;
-use defish_core::model::{Delete, Deleted, Deletion, File, Found, Order, Path};
+use defish_core::model::{Delete, Deleted, Deletion, File, Order, Path};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use httpdate::HttpDate;
 use s3s::dto::{self, ETag, ObjectIdentifier};
@@ -19,13 +19,18 @@ const PARALLEL_LOOKUPS: usize = 32;
 
 impl Node {
     /// Removes the file that was found at a path.
-    pub async fn delete_one(&self, request: &Request, path: Path, found: Found) -> S3Result<()> {
+    pub async fn delete_one(
+        &self,
+        request: &Request,
+        path: Path,
+        found: Option<File>,
+    ) -> S3Result<()> {
         let conditions = Conditions::of(request);
-        if let Some(file) = &found.file {
+        if let Some(file) = &found {
             conditions.check_write(file)?;
         }
         // With a condition, the request also fails if the file is replaced before the command runs.
-        let judged = found.file.as_ref().filter(|_| conditions.restrict_write());
+        let judged = found.as_ref().filter(|_| conditions.restrict_write());
         let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
         let dated = judged.filter(|_| conditions.date_counts());
         let judged_date = dated.map(|it| whole_seconds(it.date));
@@ -56,7 +61,7 @@ impl Node {
         let names = wanted.objects.iter().map(|it| &it.key);
         let lookups = Vec::from_iter(names.map(|it| self.index.find(&bucket.bucket, it)));
         let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
-        let found: Vec<Found> = lookups.try_collect().await?;
+        let found: Vec<_> = lookups.map_ok(|it| it.file).try_collect().await?;
         let failed = self.delete(bucket, &wanted.objects, &found).await?;
         Xml::response("DeleteResult", |xml| {
             for (position, file) in wanted.objects.iter().enumerate() {
@@ -84,15 +89,15 @@ impl Node {
         &self,
         mut bucket: Path,
         wanted: &[ObjectIdentifier],
-        found: &[Found],
+        found: &[Option<File>],
     ) -> S3Result<BTreeMap<usize, S3Error>> {
         // If none of the files exists, there is nothing to commit.
-        if found.iter().all(|it| it.file.is_none()) {
+        if found.iter().all(Option::is_none) {
             return Ok(BTreeMap::new());
         }
         bucket.key.clear();
         let mut files = Vec::new();
-        for (wanted, Found { file, .. }) in wanted.iter().zip(found) {
+        for (wanted, file) in wanted.iter().zip(found) {
             let file = file.as_ref().filter(|file| meets_condition(wanted, file));
             // No file has the id 0, so the command removes nothing for it, and reports its position as not removed.
             let (id, origin) = file.map_or((0, 0), |file| (file.id, file.origin()));
@@ -114,7 +119,7 @@ impl Node {
         let mut errors = BTreeMap::from_iter(deleted.conflicts.into_iter().map(aborted));
         for position in deleted.not_removed.into_iter().map(|it| it as usize) {
             // A file that is missing, or that was replaced otherwise and has no condition, counts as deleted.
-            if found[position].file.is_some() && has_condition(&wanted[position]) {
+            if found[position].is_some() && has_condition(&wanted[position]) {
                 // If the file also has a conflict, this error replaces that one.
                 errors.insert(position, precondition_failed());
             }

@@ -2,7 +2,7 @@
 
 use defish_core::limits::PARTS;
 use defish_core::model::{
-    Buckets, List, ListParts, Listed, Listing, Path, Question, Role, UploadParts,
+    Buckets, List, ListParts, Listed, Listing, Path, Question, Reply, Role, UploadParts,
 };
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::{S3Result, s3_error};
@@ -37,17 +37,20 @@ impl Node {
             let sentence = "the address names no bucket: let the client use path style";
             return Err(s3_error!(InvalidRequest, "{sentence}"));
         }
-        // An unsigned request gets an empty list, and no error. For a signed one, `""` means that no single bucket is checked.
-        let mut key = None;
+        let mut buckets = Default::default();
         if request.http.credentials.is_some() {
+            // `""` means that no single bucket is checked.
             let path = self.authorize(&request.http, Role::Reader, "", "").await?;
-            key = Some(self.current_key(&path.signer).await?);
+            let key = self.current_key(&path.signer).await?;
+            Buckets { buckets } = self.index.query(Question::Buckets(())).await?;
+            buckets.retain(|name, _| is_for(&key, name));
+        } else {
+            // An unsigned request is the health check of a load balancer. It gets an empty list if the log answers a cheap question.
+            self.index.query::<Reply>(Question::Status(())).await?;
         }
-        let Buckets { mut buckets } = self.index.query(Question::Buckets(())).await?;
         let (prefix, after) = (request.param("prefix"), request.param("continuation-token"));
         let most = request.number_or("max-buckets", u32::MAX)? as usize;
         buckets.retain(|name, _| name.starts_with(prefix) && name.as_str() > after);
-        buckets.retain(|name, _| key.as_ref().is_some_and(|key| is_for(key, name)));
         Xml::response("ListAllMyBucketsResult", |xml| {
             xml.add_account("Owner");
             xml.group("Buckets", |xml| {

@@ -114,7 +114,7 @@ impl Node {
                 let kept = file.inline.clone().unwrap_or_default();
                 let chosen = listed.iter().map(|it| uploaded_part(it, &parts));
                 let chosen = chosen.collect::<S3Result<Vec<_>>>()?;
-                let checksum = whole_checksum(request, &file, &chosen)?;
+                let checksum = whole_checksum(request, &file, chosen).await?;
                 complete.headers.extend(as_header(&checksum));
                 complete.condition = match Conditions::of(request).restrict_write() {
                     true => condition?,
@@ -146,24 +146,31 @@ impl Node {
 ///
 /// # Errors
 /// The request names another checksum or size.
-fn whole_checksum(request: &Request, file: &File, parts: &[UploadPart]) -> S3Result<String> {
+async fn whole_checksum(
+    request: &Request,
+    file: &File,
+    parts: Vec<UploadPart>,
+) -> S3Result<String> {
     let size: u64 = parts.iter().map(|part| part.size).sum();
     let announced = request.parse_header("x-amz-mp-object-size")?;
     if announced.is_some_and(|it: u64| it != size) {
         let sentence = format!("the parts have {size} bytes, not the size that was announced");
         return Err(s3_error!(InvalidRequest, "{sentence}. Nothing was stored"));
     }
+    // If a part has no checksum, the client's checksum is ignored. If all have one and they cannot be combined, it is refused.
+    let can_verify = !parts.is_empty() && parts.iter().all(|it| !it.checksum.is_empty());
     // The client may have chosen the type when the upload began. `FULL_OBJECT`, the default, is a checksum of all bytes; the other
     // type is a checksum of the parts' checksums. A client that has chosen none may name either.
     let kind = file.headers.get(CHECKSUM_TYPE);
-    let computed = combined(parts, kind.is_none_or(|it| it == b"FULL_OBJECT"));
-    let of_sums = combined(parts, false).filter(|_| kind.is_none());
+    let is_full_object = kind.is_none_or(|it| it == b"FULL_OBJECT");
+    let of_sums = combined(&parts, false).filter(|_| kind.is_none());
+    // Combining 10,000 CRCs takes seconds, and other requests must not wait for that.
+    let computed = wire::task::spawn_blocking(move || combined(&parts, is_full_object));
+    let computed = computed.await.map_err(S3Error::internal_error)?;
     // A checksum of checksums ends with a hyphen and the number of parts. Clients may leave that out.
     let all = computed.iter().chain(&of_sums);
     let accepted =
         Vec::from_iter(all.flat_map(|it| [it, it.split('-').next().unwrap_or_default()]));
-    // If a part has no checksum, the client's checksum is ignored. If all have one and they cannot be combined, it is refused.
-    let can_verify = !parts.is_empty() && parts.iter().all(|it| !it.checksum.is_empty());
     for name in CHECKSUM_NAMES.into_iter().filter(|_| can_verify) {
         let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
         if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {

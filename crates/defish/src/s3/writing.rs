@@ -44,7 +44,9 @@ impl Node {
     pub async fn put(&self, request: Request, path: Path) -> Response {
         let mut put = Put::default();
         // This node's state is enough to find the bucket, and saves a call: the command checks the bucket and the key again.
-        let known = self.index.query_stale(Question::Find(path.clone())).await;
+        let mut bucket = path.clone();
+        bucket.key.clear(); // The old file is not needed, and may have 10,000 parts.
+        let known = self.index.query_stale(Question::Find(bucket)).await;
         put.path = path;
         match known {
             Ok(Found { created, .. }) => put.path.created = created,

@@ -128,19 +128,18 @@ async fn print_page(
     files: Vec<Listed>,
     wanted: impl Fn(&Part) -> bool,
 ) -> Result<()> {
-    let mut ids_by_name = Vec::new();
+    // A file from a single PUT has `parts` 0, and at most one part, with the id of the file. One question finds all these.
+    let single = files.iter().filter(|it| it.file.parts == 0);
+    let single_parts = index.parts(single.map(|it| it.file.id).collect()).await?;
     for Listed { key, file } in files {
-        // `parts` is 0 for a file from a single PUT. Such a file has at most one part, with the id of the file.
-        let ids = match file.parts {
-            0 => vec![file.id],
-            _ => part_ids(index.find(bucket, &key).await?).unwrap_or_default(),
+        let is_wanted = if file.parts == 0 {
+            single_parts.get(&file.id).is_some_and(&wanted)
+        } else {
+            // One file at a time: the parts of a whole page could need gigabytes of memory.
+            let ids = part_ids(index.find(bucket, &key).await?).unwrap_or_default();
+            index.parts(ids).await?.values().any(&wanted)
         };
-        ids_by_name.push((key, ids));
-    }
-    let all_ids = Vec::from_iter(ids_by_name.iter().flat_map(|(_, ids)| ids).copied());
-    let parts = index.parts(all_ids).await?;
-    for (key, ids) in ids_by_name {
-        if ids.iter().filter_map(|id| parts.get(id)).any(&wanted) {
+        if is_wanted {
             print_name(bucket, &key)?;
         }
     }
