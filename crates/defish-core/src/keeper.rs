@@ -419,10 +419,17 @@ impl Keeper {
         self.missing = ids.filter(|id| !self.can_reach(*id)).map(since).collect();
     }
 
-    /// When the copies of a store that has been missing since this time are made anew: later, if others vanished with it.
+    fn holds_nothing(&self, store: u64) -> bool {
+        self.around.index.held.get(&store).is_none_or(|it| *it == 0)
+    }
+
+    /// When the copies of a store that has been missing since this time are made anew: later, if others vanished with it. Empty stores
+    /// do not count among those: they may have left, or have been replaced long ago.
     fn repair_begins(&self, since: Duration) -> Duration {
         let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
-        match self.missing.values().filter(is_near).count() {
+        let holders = self.missing.keys().filter(|id| !self.holds_nothing(**id));
+        let vanished = holders.map(|id| &self.missing[id]);
+        match vanished.filter(is_near).count() {
             0 | 1 => since + self.pace.gone,
             _ => since + self.pace.gone_together,
         }
@@ -497,9 +504,14 @@ impl Keeper {
     /// refuse the old one, so the scan waits for that.
     fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
-        // For status displays: the time until the copies of the first unreachable store are replaced.
-        let repairs = self.missing.values().map(|it| self.repair_begins(*it));
-        let repair_in = repairs.min().unwrap_or(now).saturating_sub(now);
+        // For status displays: the time until the copies of the first unreachable store are replaced. An empty store counts only if no
+        // other one is missing, and a leaving one last of all, because nobody waits for it.
+        let repairs = self.around.stores.iter().filter_map(|it| {
+            let begins = self.repair_begins(*self.missing.get(&it.id)?);
+            Some((it.leaving, self.holds_nothing(it.id), begins))
+        });
+        let (.., first_repair) = repairs.min().unwrap_or_default();
+        let repair_in = first_repair.saturating_sub(now);
         let disk = self.disk_to_report();
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
         let report = &mut self.report;
@@ -967,6 +979,24 @@ mod tests {
         keeper.around.disk = (1000, free[store as usize - 1]);
         (keeper.given_up, keeper.max_reachable_holders) = ([5].into(), COPIES);
         keeper
+    }
+
+    #[test]
+    fn an_empty_store_does_not_change_when_a_repair_begins() {
+        // Store 5 vanishes at minute 0, and store 4 `later`. Returns the reported minutes until the repair.
+        let wait = |copies_of_5, later, is_4_leaving| {
+            let mut keeper = keeper_among(1, [500; 4]);
+            keeper.around.stores[3].leaving = is_4_leaving;
+            keeper.around.index.held = [(4, 9), (5, copies_of_5)].into();
+            keeper.note_missing_stores(Duration::ZERO);
+            keeper.around.reachable = (1..=3).collect();
+            keeper.note_missing_stores(Duration::from_mins(later));
+            keeper.report_if_due(Duration::from_mins(later));
+            keeper.report.repair_in / 60_000
+        };
+        assert_eq!(wait(9, 1, false), 59, "both have copies");
+        let waits = [wait(0, 1, false), wait(0, 999, false), wait(0, 999, true)];
+        assert_eq!(waits, [10, 10, 0]);
     }
 
     fn part_with_a_lost_copy() -> Part {
