@@ -373,9 +373,11 @@ impl StoreHealth {
             } else {
                 ""
             };
-            format!(
-                "{node} does not answer: start it, or read its log if it runs. If it is gone for good: {first}defish leave {word}"
-            )
+            let hint = match all.iter().any(|it| it.node == *node && !it.is_away) {
+                true => "another store has its name now. If that one has replaced it",
+                false => "start it, or read its log if it runs. If it is gone for good",
+            };
+            format!("{node} does not answer: {hint}: {first}defish leave {word}")
         } else if self.disk_percent == 100 {
             format!(
                 "the disk of {node} is full, or fails. If `df` and `df -i` show room, the node cannot write or sync in DATADIR/files: \
@@ -434,6 +436,15 @@ mod tests {
         assert_eq!(health.look.len(), 1, "{:?}", health.look);
         assert!(health.metrics().contains("\ndefish_stores_away 1\n"));
         assert!(!health.metrics().contains("whole_seconds"), "two are left");
+    }
+
+    #[test]
+    fn nobody_is_told_to_start_a_node_that_runs_with_a_new_disk() {
+        let (index, mut stores) = five(&[1]);
+        stores[4].node = stores[0].node.clone();
+        let look = Health::at(0, &index, &stores).look.concat();
+        assert!(!look.contains("start it"), "{look}");
+        assert!(look.ends_with("defish leave 0000000000000001"), "{look}");
     }
 
     /// Five stores with 1,000 parts of 1 GiB, of which the first ones are away. Repair begins at second 600.
