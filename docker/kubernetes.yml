@@ -54,6 +54,8 @@ spec:
         - name: node
           image: leeky-raft
           imagePullPolicy: IfNotPresent
+          # Some commands of `kubectl exec` write a file, and / is read-only.
+          workingDir: /tmp
           env:
             # All pods get this, but only the first of LEEKY_INTRODUCERS may found a cluster.
             - {name: INTRODUCER, value: "1"}
@@ -77,6 +79,7 @@ spec:
             httpGet: {path: /livez, port: 6003}
             timeoutSeconds: 5
             failureThreshold: 6
+          # A file store needs another one: see KUBERNETES.md.
           readinessProbe:
             httpGet: {path: /readyz, port: 6003}
             periodSeconds: 5

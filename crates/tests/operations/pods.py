@@ -37,7 +37,7 @@ def options_of(pod, address):
     options += [f"--read-only={limits['readOnlyRootFilesystem']}"]
     options += [f"--security-opt=no-new-privileges={not limits['allowPrivilegeEscalation']}"]
     options += [f"--cap-drop={it}" for it in limits["capabilities"]["drop"]]
-    options += [f"--ip={address}"]
+    options += [f"--ip={address}", f"--workdir={CONTAINER.get('workingDir', '/')}"]
     fields = {"status.podIP": address}
     for variable in CONTAINER["env"]:
         value = variable["value"] if "value" in variable else fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]

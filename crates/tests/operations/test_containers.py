@@ -46,6 +46,7 @@ def test_the_life_of_the_pods(pods):
     pods.start(*ALL)
     await_votes(pods)
     pods.client(0, "PUT", "pizza", "cheddar")
+    pods.client(0, "snapshot", "save", "state.snapshot")  # needs a writable working directory
     first = pods.status(0)
     ids = {node["node_id"] for node in first["nodes"]}
 
