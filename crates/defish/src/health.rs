@@ -216,7 +216,13 @@ impl Health {
         let (short, begins) = (self.copies_short, self.repair_begins_s);
         // Unreachable stores. One that was drained on purpose (`has_left`) is no problem, and is not counted.
         let away = self.stores.iter().filter(|it| it.is_away && !it.has_left());
-        let fullest = self.stores.iter().map(|it| it.disk_percent).max();
+        let is_used = |it: &&StoreHealth| it.copies > 0 || it.stays_and_answers();
+        let fullest = self
+            .stores
+            .iter()
+            .filter(is_used)
+            .map(|it| it.disk_percent)
+            .max();
         // `look` has the warnings for the operator.
         let advice = self.look.len() as u64;
         let refused = u64::from(self.look.iter().any(|it| it == UNWRITABLE));
@@ -305,13 +311,16 @@ fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
     let warning = |witness: &&Store| {
         let missed = all.iter().filter(|it| witness.missing.contains(&it.store));
         let (away, there): (Vec<_>, Vec<_>) = missed.partition(|it| it.is_away);
-        // `repair` is about the store that it has missed longest. If one is away, the others may be silent for only a moment.
-        let has_stopped_waiting = away.is_empty() && witness.repair <= witness.heard;
+        // `repair` is about the store that it has missed longest, among those of the lowest rank. If that may be one that is away, the
+        // others may be silent for only a moment.
+        let rank = |it: &StoreHealth| (it.is_leaving, it.copies == 0);
+        let has_stopped_waiting =
+            |other| witness.repair <= witness.heard && away.iter().all(|it| rank(other) < rank(it));
         let is_alone = witnesses.len() == 1 && away.len() + 1 == all.len();
-        let problem = match there.first() {
+        let problem = match there.into_iter().min_by_key(|it| rank(it)) {
             // The reports do not tell whether the others have died, or only this one is cut off.
             _ if is_alone && away.len() > 1 => "the others. If they run".to_owned(),
-            Some(other) if has_stopped_waiting => format!("{}. If this lasts", other.node),
+            Some(other) if has_stopped_waiting(other) => format!("{}. If this lasts", other.node),
             _ => return None,
         };
         let node = &witness.node;
@@ -576,6 +585,18 @@ mod tests {
         let health = Health::at(0, &index, &stores);
         assert_eq!(witnesses(&stores, 0).len(), 1);
         assert!(!health.look.concat().contains("cannot reach"), "{health:?}");
+    }
+
+    #[test]
+    fn a_store_that_has_left_hides_nothing_about_the_others() {
+        let (mut index, mut stores) = five(&[3]);
+        index.held.remove(&3);
+        (stores[2].leaving, stores[2].free) = (true, 0);
+        stores[4] = store(5, &[2, 3], 0);
+        let health = Health::at(0, &index, &stores);
+        let shows_firewall = health.look.concat().starts_with("n5 cannot reach n2");
+        let shows_disks = health.metrics().contains("\ndefish_disk_percent 50\n");
+        assert_eq!((shows_firewall, shows_disks), (true, true), "{health:?}");
     }
 
     #[test]
