@@ -79,7 +79,7 @@ spec:
             httpGet: {path: /livez, port: 6003}
             timeoutSeconds: 5
             failureThreshold: 6
-          # A file store needs another one: see KUBERNETES.md.
+          # A file store needs a different readiness probe: see KUBERNETES.md.
           readinessProbe:
             httpGet: {path: /readyz, port: 6003}
             periodSeconds: 5

@@ -504,8 +504,8 @@ impl Keeper {
     /// refuse the old one, so the scan waits for that.
     fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
-        // For status displays: the time until the copies of the first unreachable store are replaced. An empty store counts only if no
-        // other one is missing, and a leaving one last of all, because nobody waits for it.
+        // For status displays: the time until the copies of the first unreachable store are replaced. Stores with copies come first,
+        // then empty ones, and last those that leave, because nobody waits for them. `firewall_warnings` relies on this order.
         let repairs = self.around.stores.iter().filter_map(|it| {
             let begins = self.repair_begins(*self.missing.get(&it.id)?);
             Some((it.leaving, self.holds_nothing(it.id), begins))

@@ -311,8 +311,8 @@ fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
     let warning = |witness: &&Store| {
         let missed = all.iter().filter(|it| witness.missing.contains(&it.store));
         let (away, there): (Vec<_>, Vec<_>) = missed.partition(|it| it.is_away);
-        // `repair` is about the store that it has missed longest, among those of the lowest rank. If that may be one that is away, the
-        // others may be silent for only a moment.
+        // The keeper reports the time `repair` for only one missing store, which it chooses by this rank. Warn only if it cannot have
+        // chosen a store that is away. Otherwise `other` may have been silent for only a moment.
         let rank = |it: &StoreHealth| (it.is_leaving, it.copies == 0);
         let has_stopped_waiting =
             |other| witness.repair <= witness.heard && away.iter().all(|it| rank(other) < rank(it));
