@@ -57,6 +57,12 @@ pub fn pause_beside_clients(bytes: u64) -> Duration {
     Duration::from_secs_f64(bytes.max(LEAST_COUNTED_BYTES) as f64 / BYTES_BESIDE_CLIENTS)
 }
 
+/// A report has the time of the repair for only one of the missing stores: the one with the lowest rank. Stores with copies come first,
+/// then empty ones, and last those that leave, because nobody waits for them.
+pub fn rank_in_report(is_leaving: bool, is_empty: bool) -> impl Ord {
+    (is_leaving, is_empty)
+}
+
 /// When things begin. The default is for real disks; tests are in a hurry.
 #[derive(Debug, Clone)]
 pub struct Pace {
@@ -446,9 +452,13 @@ impl Keeper {
         let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
+        // When all copies of a store are taken over, only that store has work left: it deletes them.
+        let mut leaving = stores
+            .iter()
+            .filter(|it| it.leaving && self.can_reach(it.id));
+        let is_draining = leaving.any(|it| it.id == self.store || !self.holds_nothing(it.id));
         // Pause only briefly between walks while a store is being drained (an operator waits for that), while this disk is full (a
         // walk frees the space of deleted files), while old copies wait for their check, or while lost copies are not replaced.
-        let is_draining = stores.iter().any(|it| it.leaving && self.can_reach(it.id));
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
         let index = &self.around.index;
@@ -504,13 +514,13 @@ impl Keeper {
     /// refuse the old one, so the scan waits for that.
     fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
-        // For status displays: the time until the copies of the first unreachable store are replaced. Stores with copies come first,
-        // then empty ones, and last those that leave, because nobody waits for them. `firewall_warnings` relies on this order.
+        // For status displays: the time until the copies of the first unreachable store are replaced.
         let repairs = self.around.stores.iter().filter_map(|it| {
             let begins = self.repair_begins(*self.missing.get(&it.id)?);
-            Some((it.leaving, self.holds_nothing(it.id), begins))
+            let rank = rank_in_report(it.leaving, self.holds_nothing(it.id));
+            Some((rank, begins))
         });
-        let (.., first_repair) = repairs.min().unwrap_or_default();
+        let first_repair = repairs.min().map_or(now, |(_, begins)| begins);
         let repair_in = first_repair.saturating_sub(now);
         let disk = self.disk_to_report();
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
@@ -1182,6 +1192,19 @@ mod tests {
         assert_eq!(minutes(|it| it.index.on_two = 0), 60);
         assert_eq!(minutes(|it| it.index.held = [(1, 1), (3, 1)].into()), 60);
         assert_eq!(minutes(|it| it.index.held = [(1, 3_000_000)].into()), 17);
+    }
+
+    #[test]
+    fn a_drained_store_that_still_runs_does_not_keep_the_others_walking() {
+        let minutes = [(1, 9), (1, 0), (4, 0)].map(|(store, copies_of_4)| {
+            let mut keeper = keeper_among(store, [1000; 4]);
+            keeper.around.stores[3].leaving = true;
+            keeper.around.index.held = [(4, copies_of_4)].into();
+            keeper.begin_walk_if_due(Duration::ZERO);
+            keeper.page_from = None;
+            minutes_until_walk(&mut keeper)
+        });
+        assert_eq!(minutes, [1, 60, 1]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use defish_core::keeper::{Pace, pause_beside_clients};
+use defish_core::keeper::{Pace, pause_beside_clients, rank_in_report};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
 use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
@@ -313,7 +313,7 @@ fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
         let (away, there): (Vec<_>, Vec<_>) = missed.partition(|it| it.is_away);
         // The keeper reports the time `repair` for only one missing store, which it chooses by this rank. Warn only if it cannot have
         // chosen a store that is away. Otherwise `other` may have been silent for only a moment.
-        let rank = |it: &StoreHealth| (it.is_leaving, it.copies == 0);
+        let rank = |it: &StoreHealth| rank_in_report(it.is_leaving, it.copies == 0);
         let has_stopped_waiting =
             |other| witness.repair <= witness.heard && away.iter().all(|it| rank(other) < rank(it));
         let is_alone = witnesses.len() == 1 && away.len() + 1 == all.len();
