@@ -110,9 +110,11 @@ pub fn find_files(disks: &[PathBuf]) -> Result<(Files, u64)> {
         let name = (label.bucket.clone(), label.key.clone());
         let versions = files.entry(name).or_default();
         // A file has the id of its multipart upload. Without one (0), it has the id of its only part, whose number is 0.
-        let id = if label.upload == 0 { id } else { label.upload };
         let is_its_upload = |it: &(u64, Parts)| it.0 == label.upload && !it.1.contains_key(&0);
-        let begun = versions.iter().position(is_its_upload);
+        let (id, begun) = match label.upload {
+            0 => (id, None),
+            upload => (upload, versions.iter().rposition(is_its_upload)),
+        };
         let mut parts = begun.map_or_else(Parts::new, |at| versions.remove(at).1);
         // A part that was uploaded again replaces the earlier one.
         parts.insert(label.number, (paths, label));
