@@ -22,6 +22,16 @@ pub fn preload(files: &mut Files, node: usize, name: &str) {
         .set_for(node, "LD_PRELOAD", library.to_str().unwrap());
 }
 
+/// Starts three nodes, and the third with [`preload`]. Also returns the path in its `variable`: the fault begins when that file exists.
+fn with_bad_third_disk(name: &str, variable: &str) -> (Files, String) {
+    let mut files = Files::new(3);
+    let switch = files.file("bad-disk");
+    preload(&mut files, 3, name);
+    files.cluster.set_for(3, variable, &switch);
+    files.start();
+    (files, switch)
+}
+
 #[test]
 fn copies_whose_dates_cannot_be_set_are_judged_by_their_bytes() {
     let mut files = Files::new(1);
@@ -94,11 +104,8 @@ fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
 #[test]
 fn a_download_leaves_a_slow_disk_for_another_holder() {
     const BLOCKS: usize = 16;
-    let mut files = Files::new(3);
-    let [here, slow_disk] = ["here", "slow-disk"].map(|it| files.file(it));
-    preload(&mut files, 3, "slow_disk");
-    files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
-    files.start();
+    let (files, slow_disk) = with_bad_third_disk("slow_disk", "SLOW_DISK");
+    let here = files.file("here");
     std::fs::write(&here, vec![7; BLOCKS << 20]).unwrap();
     files.says(1, &["put", &here, "photos/film"]);
     files
@@ -112,11 +119,8 @@ fn a_download_leaves_a_slow_disk_for_another_holder() {
 
 #[test]
 fn the_metrics_name_the_store_for_which_uploads_wait() {
-    let mut files = Files::new(3);
-    let [here, slow_disk] = ["here", "slow-disk"].map(|it| files.file(it));
-    preload(&mut files, 3, "slow_disk");
-    files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
-    files.start();
+    let (files, slow_disk) = with_bad_third_disk("slow_disk", "SLOW_DISK");
+    let here = files.file("here");
     std::fs::write(&slow_disk, "").unwrap();
     std::fs::write(&here, vec![7; 48 << 20]).unwrap();
     let slow = files.s3(3).replace("http://", "");
@@ -136,11 +140,8 @@ fn the_metrics_name_the_store_for_which_uploads_wait() {
 
 #[test]
 fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
-    let mut files = Files::new(3);
-    let [here, failing] = ["here", "failing"].map(|it| files.file(it));
-    preload(&mut files, 3, "failing_sync");
-    files.cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
-    files.start();
+    let (mut files, failing) = with_bad_third_disk("failing_sync", "SYNCS_FAIL_WHILE");
+    let here = files.file("here");
     std::fs::write(&failing, "").unwrap();
     std::fs::write(&here, [7; 5000]).unwrap();
     files.says(1, &["put", &here, "photos/cat.jpg"]);
