@@ -27,9 +27,10 @@ pub fn may_be_open(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "whoever reaches this new node over the network could do everything. If it is to join an open cluster, or you trust \
-         everybody on that network, set LEEKY_INSECURE=true. If it is to join a secure cluster, set LEEKY_JOIN_TOKEN, as \
-         `raft-client secure token` prints it there. If it is to found a secure cluster: raft-client secure init --data {}",
+        "whoever reaches this new node over the network could do everything. If it has run before, its disk may not be mounted. \
+         If it is to join an open cluster, or you trust everybody on that network, set LEEKY_INSECURE=true. If it is to join a secure \
+         cluster, set LEEKY_JOIN_TOKEN, as `raft-client secure token` prints it there. If it is to found a secure cluster: \
+         raft-client secure init --data {}",
         config.data_dir.display()
     ))
 }

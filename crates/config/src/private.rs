@@ -35,7 +35,8 @@ fn make_private(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         metadata => metadata?,
     };
-    if metadata.is_symlink() {
+    // The `lost+found` of a mount point belongs to root.
+    if metadata.is_symlink() || path.ends_with("lost+found") {
         return Ok(());
     }
     let mode = metadata.permissions().mode();
@@ -89,5 +90,18 @@ mod tests {
             fs::metadata(&file).unwrap().permissions().mode() & 0o777
         });
         assert_eq!(modes, [0o644, 0o600]);
+    }
+
+    #[test]
+    fn the_folder_that_the_file_system_keeps_for_itself_is_left_alone() {
+        let data = tempfile::tempdir().unwrap();
+        let folder = data.path().join("lost+found");
+        fs::create_dir(&folder).unwrap();
+        fs::set_permissions(&folder, Permissions::from_mode(0o750)).unwrap();
+        make_private(data.path()).unwrap();
+        assert_eq!(
+            fs::metadata(folder).unwrap().permissions().mode() & 0o777,
+            0o750
+        );
     }
 }

@@ -137,7 +137,7 @@ impl Raft {
         let index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
         anyhow::ensure!(
             !index.stores().await?.is_empty(),
-            "no store has started yet"
+            "no store has started yet: `raft-client status` says what the cluster waits for"
         );
         Ok(index)
     }
