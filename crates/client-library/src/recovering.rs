@@ -28,7 +28,7 @@ use crate::credentials::Credentials;
 use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
-use crate::names::{address_of, display_name};
+use crate::names::{address_of, display_name, short_id};
 use crate::retry::no_node_answered;
 
 /// How long one node may take to accept a connection. It is long, because a slow node must not count as lost.
@@ -36,6 +36,9 @@ const REACH_DEADLINE: Duration = Duration::from_secs(1);
 
 /// How long one node may take to answer. Before a node promises, it waits to see whether there is a leader.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// A part of the refusal of a node with an empty disk.
+const EMPTY_NODE: &str = "this node belongs to no cluster";
 
 /// The beginning of the reason for a node of a secure cluster that runs, but does not accept this client, or the other way round.
 const DENIED: &str = "it runs, and this client cannot ask it: ";
@@ -355,16 +358,24 @@ impl Survivors {
         let best_node = best(&self.survivors(), Some(self.source));
         let best_log = best_node.and_then(|node| self.logs.get(&node));
         let members = best_log.into_iter().flat_map(|log| &log.reply.members);
-        let is_unseen = |node: &&NodeReference| {
-            let mut seen = self.logs.values().flat_map(|log| &log.reply.node);
-            !seen.any(|seen| seen.node_id == node.node_id)
-        };
+        let seen = || self.logs.values().flat_map(|log| &log.reply.node);
+        let is_unseen = |node: &&NodeReference| seen().all(|it| it.node_id != node.node_id);
         let in_words = |node: &NodeReference| {
-            let reason = address_of(node).and_then(|address| self.unanswered.get(&address));
+            let is_taken = |address| self.logs.values().any(|log| log.address == Some(address));
+            let reason = address_of(node).and_then(|address| match is_taken(address) {
+                true => Some("another node is at its address"),
+                false => self.unanswered.get(&address).map(String::as_str),
+            });
+            let mut name = display_name(node);
+            // The id tells this node from a new one that runs in its place.
+            let is_emptied = reason.is_some_and(|it| it.contains(EMPTY_NODE));
+            if is_emptied || seen().any(|it| display_name(it) == name) {
+                name = format!("{name} (id {})", short_id(node));
+            }
             UnseenNode {
-                name: display_name(node),
+                name,
                 address: printable(&node.address),
-                reason: printable(reason.map_or("its address is not known", String::as_str)),
+                reason: printable(reason.unwrap_or("its address is not known")),
             }
         };
         members.filter(is_unseen).map(in_words).collect()

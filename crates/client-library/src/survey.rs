@@ -618,7 +618,8 @@ impl Answers {
         let is_silent = |address| match self.unanswered.get(&address) {
             Some(CallFailure::Connect(error)) => !error.refused && !error.denied,
             Some(CallFailure::Refused(_)) => false,
-            _ => true,
+            // A new node may answer at the address of a silent one.
+            _ => self.answers.iter().all(|(at, _)| *at != address),
         };
         let mut silent = named_without_answer(&self.answers);
         silent.retain(|address| is_silent(*address));
@@ -891,4 +892,35 @@ fn estimate_role_and_indexes(
     (row.term, row.leader) = (view.term, name_of(leader));
     row.commit = status.match_index.min(view.commit_index);
     row.applied = status.applied_index;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_answers_at_the_address_of_a_dead_one_is_not_silent() {
+        let at = |host| SocketAddr::from(([10, 0, 0, host], 6004));
+        let nodes = [(1, 1, "alive"), (2, 1, "dead"), (3, 3, "alive")].map(|(id, host, health)| {
+            NodeStatus {
+                node: Some(NodeReference {
+                    node_id: vec![id; 16].into(),
+                    name: format!("n{host}"),
+                    address: at(host).to_string(),
+                }),
+                health: health.to_owned(),
+                ..NodeStatus::default()
+            }
+        });
+        let answer = StatusReply {
+            node: nodes[0].node.clone(),
+            nodes: nodes.into(),
+            ..StatusReply::default()
+        };
+        let found = Answers {
+            answers: vec![(at(1), answer)],
+            ..Answers::default()
+        };
+        assert_eq!(found.silent_but_alive(), ["n3"]);
+    }
 }

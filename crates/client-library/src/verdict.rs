@@ -208,6 +208,7 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     }
     let (missing, missing_learners) = cluster.missing_nodes();
     troubles.extend(missing);
+    troubles.extend(cluster.last_node());
     // Voters that are alive but append no entries, for example because of a full disk.
     troubles.extend(cluster.idle_voters());
     troubles.extend(cluster.trouble_with_leader());
@@ -330,11 +331,8 @@ impl<'a> ClusterView<'a> {
         let is_missing = |it: &&NodeView| is_member(it.status) && !it.lives && !it.takes_no_part;
         for missing in self.nodes.iter().filter(is_missing) {
             let (node, name) = (missing.node, display_name(missing.node));
-            let is_replacement = |other: &NodeReference| {
-                !node.name.is_empty() && other.name == node.name && other.node_id != node.node_id
-            };
             // The advice is to remove the old node. That is a configuration change, which needs a majority.
-            if self.has_majority() && self.living_nodes().any(is_replacement) {
+            if self.has_majority() && self.is_replaced(node) {
                 let address = printable(&node.address);
                 let what = format!(
                     "the {name} that was at {address} does not answer, and another node has its name now"
@@ -357,6 +355,26 @@ impl<'a> ClusterView<'a> {
         (troubles, dead_learners)
     }
 
+    /// Whether another node runs under the name of this one.
+    fn is_replaced(&self, node: &NodeReference) -> bool {
+        let has_its_name = |it: &NodeReference| it.name == node.name && it.node_id != node.node_id;
+        !node.name.is_empty() && self.living_nodes().any(has_its_name)
+    }
+
+    /// Nodes that are stopped one by one give up their votes. If only one of three or more is left, no voter is missing, and yet new
+    /// writes have a single copy. A cluster of two never promises more, because it has only one voter.
+    fn last_node(&self) -> Option<RatedTrouble> {
+        let members = self.nodes.iter().filter(|it| is_member(it.status));
+        let (living, away): (Vec<_>, Vec<_>) = members.partition(|it| it.lives);
+        let [last] = living[..] else { return None };
+        let what = format!(
+            "only {} runs, and new writes are on its disk alone",
+            display_name(last.node)
+        );
+        let advice = "start the other nodes. If one node is what you want, take them out with raft-client leave";
+        (away.len() >= 2 && self.has_majority()).then(|| rated(State::Look, what, advice))
+    }
+
     /// Describes all `dead` voters as one problem, with advice for the operator; `None` if there are none. The advice is to
     /// restart them. The alternative is to remove them if a majority is left, and otherwise a disaster recovery (the text
     /// `LAST_RESORT`).
@@ -367,12 +385,17 @@ impl<'a> ClusterView<'a> {
             _ => ("do", "them"),
         };
         let names = listed(dead.iter().map(|node| display_name(node)).collect());
+        let replaced = dead.iter().filter(|node| self.is_replaced(node));
+        let replaced = listed(replaced.map(|node| display_name(node)).collect());
         let advice = match self.has_majority() {
             true => {
                 let leave = self.leave_commands(dead);
                 format!("start {them} again, or take {them} out for good with {leave}")
             }
-            false => format!("start {them} again{LAST_RESORT}"),
+            false if replaced.is_empty() => format!("start {them} again{LAST_RESORT}"),
+            false => format!(
+                "start {them} again with the old data (a new node runs as {replaced}: is a volume not mounted?){LAST_RESORT}"
+            ),
         };
         let what = format!("{names} {does} not answer");
         // The severity is a warning while a majority is left, and "down" without one.
@@ -758,6 +781,33 @@ mod tests {
                     "n2, n3 do not answer: start them again, or, if",
                     "gone for good, begin a new cluster with the rest: raft-client recover.",
                 ],
+            ),
+            (
+                // The same, and one of them has started with an empty disk.
+                3,
+                |all| {
+                    kill(all, 2);
+                    kill(all, 3);
+                    lose_leader(all);
+                    all.push(StatusReply {
+                        node: Some(reference(4, "n3")),
+                        ..StatusReply::default()
+                    });
+                },
+                State::Down,
+                &["with the old data (a new node runs as n3:", "recover."],
+            ),
+            (
+                // Two were stopped, one after the other.
+                3,
+                |all| {
+                    for number in [2, 3] {
+                        kill(all, number);
+                        all[0].nodes[usize::from(number) - 1].standing = "learner".to_owned();
+                    }
+                },
+                State::Look,
+                &["1 of 1 voters live", "only n1 runs"],
             ),
             (
                 // The client reaches one node alone, as from outside of the containers' network.

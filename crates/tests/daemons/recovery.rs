@@ -225,6 +225,28 @@ fn nodes_that_return_while_the_person_is_asked_stop_the_recovery() {
 }
 
 #[test]
+fn a_replaced_node_is_told_from_the_one_that_has_its_name_and_address() {
+    let mut cluster = Cluster::new(3);
+    lose_majority(&mut cluster);
+    // It no longer leads, so the empty node cannot join.
+    cluster.kill(1);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    cluster.start(3);
+    for (started, reason) in [
+        (1, "belongs to no cluster"),
+        (2, "another node is at its address"),
+    ] {
+        cluster.start(started);
+        cluster.eventually(reason, 3 * SOON, |it| {
+            let said = String::from_utf8(recover(it, 1, &["--withdraw"]).stderr).unwrap();
+            said.lines()
+                .find(|line| line.contains("n3 (id "))?
+                .find(reason)
+        });
+    }
+}
+
+#[test]
 fn a_withdrawal_and_a_second_recovery_say_why_they_do_nothing() {
     let mut cluster = Cluster::new(3);
     lose_majority(&mut cluster);
