@@ -185,7 +185,7 @@ impl Member {
             unknown.copied().collect()
         };
         let mut addresses = unknown(&self.introducers);
-        let once_known = unknown(&self.last_known);
+        let once_known = unknown(&self.last_known_addresses());
         addresses.extend(self.random.pick(&once_known, 1));
         addresses
     }

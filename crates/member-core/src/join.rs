@@ -149,9 +149,10 @@ impl Member {
     /// The addresses to ask in one round, drawn at random: at most two thirds are introducers, and the others
     /// are members that this one has known.
     fn join_addresses(&mut self) -> Vec<SocketAddr> {
-        let mut once_known = self.last_known.clone();
+        let mut once_known = self.last_known_addresses();
         let not_left = self.map.in_state(|state| state != Liveness::Left);
-        once_known.extend(not_left.map(|record| record.metadata.address));
+        let wanted = not_left.filter(|record| !self.expelled.contains(&record.node_id));
+        once_known.extend(wanted.map(|record| record.metadata.address));
         once_known.sort();
         once_known.dedup();
         let own = self.me.metadata.address;

@@ -66,8 +66,10 @@ pub struct Member {
     pub(crate) joining: Option<Joining>,
     pub(crate) leaving: Option<Leaving>,
     pub(crate) introducers: Vec<SocketAddr>,
-    /// Addresses of members from an earlier run, and of those that were forgotten after a day.
-    pub(crate) last_known: Vec<SocketAddr>,
+    /// Addresses of members from an earlier run, and of those that were forgotten after a day, each with its id if that is known.
+    pub(crate) last_known: Vec<(SocketAddr, Option<NodeId>)>,
+    /// See [`Member::set_expelled`].
+    pub(crate) expelled: BTreeSet<NodeId>,
     pub(crate) heard_anyone_at: Duration,
     /// A member that knows this one has written to it.
     pub(crate) joined: bool,
@@ -83,12 +85,12 @@ pub struct Member {
 
 impl Member {
     /// Creates the gossip state of a node that has just started. It knows only itself, and begins by trying to join. `seed`
-    /// decides its random numbers. `last_known` are addresses of members from an earlier run, which are tried as well as the
+    /// decides its random numbers. `last_known` are addresses and ids of members from an earlier run, which are tried as well as the
     /// configured seed addresses ([`Member::set_introducers`]).
     pub fn new(
         identity: Identity,
         options: Options,
-        mut last_known: Vec<SocketAddr>,
+        mut last_known: Vec<(SocketAddr, Option<NodeId>)>,
         now: Duration,
         seed: u64,
     ) -> Self {
@@ -137,6 +139,7 @@ impl Member {
             leaving: None,
             introducers: Vec::new(),
             last_known,
+            expelled: BTreeSet::new(),
             heard_anyone_at: now,
             joined: false,
             rejoin: false,
@@ -442,7 +445,7 @@ impl Member {
                 Retired::Hidden(record) => self.event(Event::FailureClean(record)),
                 Retired::Forgotten(record) => {
                     if record.state == Liveness::Dead {
-                        self.remember_address(record.metadata.address);
+                        self.remember_address(record.metadata.address, record.node_id);
                     }
                     self.on_forgotten(record.node_id);
                 }
@@ -450,14 +453,36 @@ impl Member {
         }
     }
 
+    /// Names all nodes that a person has taken out of the cluster. They get no JOIN any more, unless they are introducers: another
+    /// cluster may begin on such a machine, and would take the JOIN as a sign that it was founded by mistake. Pings do no harm,
+    /// because they name their target, and every other node drops them.
+    pub fn set_expelled(&mut self, expelled: BTreeSet<NodeId>) {
+        if expelled != self.expelled {
+            self.last_known
+                .retain(|(_, id)| id.is_none_or(|id| !expelled.contains(&id)));
+            self.expelled = expelled;
+            self.version += 1;
+        }
+    }
+
+    pub(crate) fn last_known_addresses(&self) -> Vec<SocketAddr> {
+        self.last_known
+            .iter()
+            .map(|(address, _)| *address)
+            .collect()
+    }
+
     /// Remembers the address of a dead member whose record is dropped. It may only be cut off, and perhaps no
     /// introducer is left through which the two sides could meet again.
-    fn remember_address(&mut self, address: SocketAddr) {
-        self.last_known.retain(|known| *known != address);
+    fn remember_address(&mut self, address: SocketAddr, node_id: NodeId) {
+        if self.expelled.contains(&node_id) {
+            return;
+        }
+        self.last_known.retain(|(known, _)| *known != address);
         if self.last_known.len() >= MAX_JOIN_ADDRESSES {
             self.last_known.remove(0);
         }
-        self.last_known.push(address);
+        self.last_known.push((address, Some(node_id)));
     }
 
     /// The map has no record of this member any more.

@@ -47,6 +47,8 @@ pub struct View {
     pub rejoin: bool,
     /// Another process with a higher boot epoch runs under this node id.
     pub superseded: bool,
+    /// See [`Member::set_expelled`].
+    pub expelled: BTreeSet<NodeId>,
 }
 
 impl View {
@@ -89,6 +91,7 @@ impl Member {
             rejoin: self.rejoin,
             // A newer process runs under this node id.
             superseded: self.is_superseded(),
+            expelled: self.expelled.clone(),
         }
     }
 

@@ -6,7 +6,7 @@ mod world;
 
 use std::time::Duration;
 
-use member_core::{Event, FORGET_TIMEOUT, Liveness};
+use member_core::{Event, FORGET_TIMEOUT, Liveness, NodeId};
 use world::{HOUR, MINUTE, MS, SECOND, World, address};
 
 const FAIL_TIMEOUT: Duration = Duration::from_secs(6);
@@ -687,7 +687,7 @@ fn an_introducer_that_lost_its_disk_is_found_by_those_it_once_let_in() {
         world.crash(0);
         world.run(MINUTE);
         // A new node at the introducer's address, which knows no one but itself.
-        let fresh = member_core::NodeId(0xF0F0 + u128::from(seed));
+        let fresh = NodeId(0xF0F0 + u128::from(seed));
         world.add_as(fresh, 1, address(0), &[address(0)]);
         let time = world.run_until_settled(MINUTE);
         assert!(
@@ -740,4 +740,28 @@ fn members_are_values() {
     let copy = world.member(2).clone();
     assert_eq!(&copy, world.member(2));
     assert_ne!(&copy, world.member(3));
+}
+
+#[test]
+fn another_cluster_at_the_address_of_an_expelled_node_is_left_alone() {
+    // With two members, the one that is left tries to join. With three, the others look for lost members after a day.
+    for (count, dead_for) in [(2, MINUTE), (3, MINUTE), (3, 25 * HOUR)] {
+        let is_contacted = [false, true].map(|is_expelled| {
+            let (mut world, last) = (World::settled(1, count), count - 1);
+            (0..count).for_each(|number| world.announce(number, Some(1)));
+            world.crash(last);
+            world.run(dead_for);
+            let old_id = std::mem::replace(&mut world.processes[last].node_id, NodeId(7));
+            for number in (0..last).filter(|_| is_expelled) {
+                world.member_mut(number).set_expelled([old_id].into());
+            }
+            world.run(SECOND);
+            world.processes[last].introducers.clear();
+            world.start(last, Vec::new());
+            world.announce(last, Some(2));
+            world.run(26 * HOUR - dead_for);
+            world.count(last, |it| matches!(it, Event::OtherCluster { .. })) > 0
+        });
+        assert_eq!(is_contacted, [true, false], "{count}, {dead_for:?}");
+    }
 }

@@ -208,7 +208,8 @@ fn new_member(config: &Config, stored: StoredIdentity, address: SocketAddr, home
         fail_timeout: config.fail_timeout,
         cleanup_timeout: config.cleanup_timeout,
     };
-    let last_known = home.last_known().iter().map(|it| it.address).collect();
+    let last_known = home.last_known().into_iter();
+    let last_known = last_known.map(|it| (it.address, it.node_id)).collect();
     // The protocol's clock counts from the start of the daemon.
     let (now, seed) = (Duration::ZERO, rand::random());
     Member::new(identity, options, last_known, now, seed)
@@ -267,6 +268,7 @@ async fn remember_members(home: Arc<Home>, mut driver: DriverHandle) -> anyhow::
 /// The members whose addresses are stored for joining at the next start. First come the members in the gossip `view`, except
 /// those that have left on purpose. Then comes a limited number of members from the previous list (`before`) that are no longer
 /// in `view`. These may be behind a network partition, and may later be the only way to find the cluster.
+/// Nodes that a person has taken out (`expelled`) are left out.
 fn to_remember(before: &[KnownMember], view: &View) -> Vec<KnownMember> {
     let present = view
         .others()
@@ -283,7 +285,9 @@ fn to_remember(before: &[KnownMember], view: &View) -> Vec<KnownMember> {
         view.others().any(is_same) || old.address == view.me.metadata.address
     };
     let gone = before.iter().filter(|old| !is_in_view(old)).cloned();
-    present.chain(gone.take(MAX_GONE_REMEMBERED)).collect()
+    let is_wanted = |it: &KnownMember| it.node_id.is_none_or(|id| !view.expelled.contains(&id));
+    let all = present.chain(gone.take(MAX_GONE_REMEMBERED));
+    all.filter(is_wanted).collect()
 }
 
 #[cfg(test)]
@@ -320,5 +324,7 @@ mod tests {
         view.members.push(shown(3, Liveness::Left));
         // Node 2 has moved, 3 has left, 4 was not seen, and this node now has the old address of 5.
         assert_eq!(to_remember(&before, &view), [known(2, 2), known(4, 4)]);
+        view.expelled = [2, 4].map(member_core::NodeId).into();
+        assert_eq!(to_remember(&before, &view), []);
     }
 }

@@ -346,9 +346,11 @@ impl Driver {
                 raft_port,
                 cluster_id,
                 all_seal,
+                expelled,
                 done,
             } => {
                 self.member.announce(now, raft_port, cluster_id);
+                self.member.set_expelled(expelled);
                 // The Raft daemon knows from its log that all nodes encrypt their gossip, so plain text can be refused.
                 if all_seal {
                     self.refuse_plain();

@@ -1,10 +1,11 @@
 //! How the other tasks of the daemon reach the [driver](crate::driver): they send it requests, and read what it publishes.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use member_core::{ClusterId, Counters, View};
+use member_core::{ClusterId, Counters, NodeId, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -39,6 +40,7 @@ pub(crate) enum Request {
         raft_port: u16,
         cluster_id: Option<ClusterId>,
         all_seal: bool,
+        expelled: BTreeSet<NodeId>,
         done: oneshot::Sender<()>,
     },
     /// Returns how many members acknowledged it.

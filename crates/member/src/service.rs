@@ -125,11 +125,18 @@ impl Membership for MembershipService {
         let cluster_id = wire::optional_id_from_bytes("cluster_id", &request.cluster_id)
             .map_err(|error| Status::invalid_argument(error.to_string()))?
             .map(member_core::ClusterId);
+        let expelled = request
+            .expelled
+            .iter()
+            .map(|id| wire::id_from_bytes("expelled", id).map(member_core::NodeId))
+            .collect::<Result<_, _>>()
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.ask(|done| Request::Announce {
             raft_port,
             cluster_id,
             // True if all nodes encrypt their gossip. The loop then refuses plain text.
             all_seal: request.all_seal,
+            expelled,
             done,
         })
         .await?;

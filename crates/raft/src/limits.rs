@@ -332,6 +332,9 @@ pub const RECOVERY_PAUSE: Duration = Duration::from_secs(2);
 
 // ---- `member` ----
 
+/// If the addresses of the other nodes could not be saved, it is tried again at least this often.
+pub const ADDRESSES_SAVE_PAUSE: Duration = Duration::from_secs(60);
+
 /// The first pause between two attempts to reach `member` on this node.
 pub const MEMBER_PAUSE_MIN: Duration = Duration::from_millis(50);
 

@@ -763,4 +763,16 @@ pub mod tests {
         assert!(shared.alarms().contains(&"new".to_owned()));
         assert_eq!(locked(&shared.alarms).len(), MAX_ALARMS + 1);
     }
+
+    /// Puts a node into the address book, at a port that never answers. `accept` tells at once whether somebody has called it.
+    pub fn listen_as(shared: &DaemonState, node: u128, name: &str) -> std::net::TcpListener {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let (address, name) = (listener.local_addr().unwrap(), name.to_owned());
+        let address = addresses::Address { address, name };
+        shared
+            .addresses
+            .learn(NodeId(node), address, &shared.core().latest);
+        listener
+    }
 }

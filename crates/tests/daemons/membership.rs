@@ -137,6 +137,22 @@ fn who_was_removed_while_it_was_off_hears_it_from_a_majority() {
 }
 
 #[test]
+fn both_daemons_give_up_the_address_of_a_dead_node_that_a_person_takes_out() {
+    let mut cluster = Cluster::started(5, 5);
+    let file = cluster.data(1).join("member/last-known-members");
+    let is_known = || std::fs::read_to_string(&file).is_ok_and(|it| it.contains("n5"));
+    cluster.eventually("it is known", CHANGES, |_| is_known().then_some(()));
+    cluster.kill(5);
+    let left = cluster.raft_client(&["leave", "n5"]);
+    assert!(left.status.success(), "{left:?}");
+    cluster.eventually("it is forgotten", CHANGES, |_| (!is_known()).then_some(()));
+    cluster.eventually("it is marked", CHANGES, |it| {
+        let book = std::fs::read_to_string(it.data(1).join("raft/addresses")).unwrap();
+        book.find(r#""is_expelled": true"#)
+    });
+}
+
+#[test]
 fn a_node_that_waits_says_for_whom() {
     let mut cluster = Cluster::new(2);
     cluster.start(2);

@@ -583,7 +583,7 @@ async fn what_raft_announces_is_seen_by_the_others() {
     let announce = |raft_port, cluster_id: Vec<u8>| AnnounceRequest {
         raft_port,
         cluster_id: cluster_id.into(),
-        all_seal: false,
+        ..Default::default()
     };
     client.announce(announce(6004, Vec::new())).await.unwrap();
     let reply = first
@@ -726,6 +726,7 @@ async fn all_seal(daemon: &Daemon) {
         raft_port: 6004,
         cluster_id: vec![7; 16].into(),
         all_seal: true,
+        ..Default::default()
     };
     daemon.client().await.announce(announce).await.unwrap();
 }

@@ -171,6 +171,7 @@ impl World {
             address: process.address,
             name: format!("n{number}"),
         };
+        let last_known = last_known.into_iter().map(|it| (it, None)).collect();
         let mut member = Member::new(identity, self.options.clone(), last_known, self.now, seed);
         member.set_introducers(self.now, process.introducers.clone());
         process.shown.clear();

@@ -120,8 +120,9 @@ async fn close(
     }
     if !without_tls.is_empty() && !without_absent {
         return refuse(format!(
-            "these nodes are away, and have no certificate yet: {}. Start them first. Or say --without-absent, and copy \
-             secure/authority.pem from another node to each of them before it starts again",
+            "these nodes are away, and have no certificate yet: {}. Start them first. Take out those that are gone for good, with \
+             raft-client leave. Or say --without-absent, and copy secure/authority.pem from another node to each of them before it \
+             starts again",
             shared.names_of(&without_tls)
         ));
     }

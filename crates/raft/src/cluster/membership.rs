@@ -12,7 +12,7 @@ use config::Config;
 use raft_core::{ClusterId, Format, NodeId};
 use raft_disk::KEEP_FILES;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tonic::transport::Channel;
 use wire::causes::root_cause;
 use wire::member::membership_client::MembershipClient;
@@ -20,8 +20,8 @@ use wire::member::{self as pb, MemberState};
 
 use crate::convert;
 use crate::limits::{
-    CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_DEADLINE, MEMBER_PATIENCE, MEMBER_PAUSE_MAX,
-    MEMBER_PAUSE_MIN, MEMBER_REMINDER,
+    ADDRESSES_SAVE_PAUSE, CONNECT_DEADLINE, MAX_MESSAGE_BYTES, MEMBER_DEADLINE, MEMBER_PATIENCE,
+    MEMBER_PAUSE_MAX, MEMBER_PAUSE_MIN, MEMBER_REMINDER,
 };
 use crate::locked;
 use crate::say;
@@ -185,9 +185,9 @@ impl Subscriber {
     /// Connects to `member`, the gossip daemon on this machine, and applies each update of its list of nodes until the connection
     /// fails. Returns only the reason of that failure.
     ///
-    /// In the other direction, `announce` tells `member` this daemon's port, its cluster id, and whether all gossip must be encrypted.
-    /// That depends on `cluster`, on the Raft state (`core`), and on whether `plain_text` is accepted. So it is repeated when one of
-    /// them changes.
+    /// In the other direction, `announce` tells `member` this daemon's port, its cluster id, the expelled nodes, and whether all gossip
+    /// must be encrypted. That depends on `cluster`, on the Raft state (`core`), and on whether `plain_text` is accepted. So it is
+    /// repeated when one of them changes.
     async fn follow(&self) -> Result<std::convert::Infallible, String> {
         let mut client = connect(&self.shared.config).await?;
         let mut cluster = self.shared.cluster.subscribe();
@@ -197,6 +197,8 @@ impl Subscriber {
         cluster.mark_unchanged();
         self.announce(&mut client).await?;
         let mut changes = within(client.watch(pb::WatchRequest {})).await?;
+        let mut save_timer = tokio::time::interval(ADDRESSES_SAVE_PAUSE);
+        save_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let own_change = async {
                 tokio::select! {
@@ -211,9 +213,11 @@ impl Subscriber {
                     Ok(None) => return Err("it ended the stream".to_owned()),
                     Err(status) => return Err(net::status_line(&status)),
                 },
+                _ = save_timer.tick() => self.save_addresses().await,
                 changed = own_change => {
                     changed.map_err(|error| error.to_string())?;
                     self.announce(&mut client).await?;
+                    self.save_addresses().await;
                 }
             }
         }
@@ -223,6 +227,9 @@ impl Subscriber {
     async fn announce(&self, client: &mut MembershipClient<Channel>) -> Result<(), String> {
         let committed = self.shared.core().committed;
         let hears_plain_text = *self.shared.hears_plain_text.borrow();
+        // A node that has just started does not know yet what is committed.
+        let latest = self.shared.core().latest;
+        let expelled = latest.expelled.iter().filter(|it| latest.has_left(**it));
         let request = pb::AnnounceRequest {
             raft_port: self.shared.config.rpc_port.into(),
             cluster_id: self.shared.cluster_bytes(),
@@ -230,6 +237,7 @@ impl Subscriber {
             all_seal: committed.format() >= FORMAT_WITH_SEALS
                 && committed.contains(self.shared.id)
                 && !hears_plain_text,
+            expelled: expelled.map(|node| wire::id_bytes(node.0)).collect(),
         };
         within(client.announce(request)).await.map(|_| ())
     }
@@ -259,15 +267,14 @@ impl Subscriber {
         // "Strangers" are nodes of other clusters whose gossip `member` has heard. Their addresses are kept to tell peers that ask.
         let heard = reply.strangers.iter().map(|one| one.address.clone());
         *locked(&self.shared.others.strangers) = heard.collect();
-        let (mut must_save, members) = (false, self.shared.core().latest);
+        let members = self.shared.core().latest;
         for node in reply.member_map {
             let Some((id, member, address)) = self.read_node(node) else {
                 continue;
             };
             match address {
                 Some(address) if id != reported_id => {
-                    // `learn` records the address, and returns whether the file of addresses must be written again.
-                    must_save |= self.shared.addresses.learn(id, address, &members);
+                    self.shared.addresses.learn(id, address, &members);
                 }
                 // This node itself: remember under which IP address gossip knows it.
                 Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
@@ -291,9 +298,7 @@ impl Subscriber {
             }
             changed
         });
-        if must_save {
-            self.save().await;
-        }
+        self.save_addresses().await;
         Ok(())
     }
 
@@ -330,7 +335,14 @@ impl Subscriber {
         Some((id, member, address))
     }
 
-    async fn save(&self) {
+    /// Marks the expelled nodes in the address book, and saves the book if it has changed.
+    async fn save_addresses(&self) {
+        self.shared
+            .addresses
+            .mark_expelled(&self.shared.core().latest);
+        if !self.shared.addresses.must_save() {
+            return;
+        }
         let shared = self.shared.clone();
         let saved = wire::task::spawn_blocking(move || shared.addresses.save()).await;
         if let Ok(Err(error)) = saved {

@@ -5,8 +5,8 @@
 //! another cluster. Each node asks the `raft` at those addresses, and every node that has asked this one what is on its
 //! disk. An alarm in its status says what it found.
 //!
-//! The leader of a cluster without any entry of a client looks further. It asks the introducers, all nodes whose address
-//! it has ever known, and the addresses at which its own members have heard others. So a cluster that was founded by
+//! The leader of a cluster without any entry of a client looks further. It asks the introducers, all nodes in its
+//! address book, and the addresses at which its own members have heard others. So a cluster that was founded by
 //! mistake finds the true one, whichever node leads it. It gives way only if a majority of the other cluster confirms
 //! its leader now.
 //!

@@ -583,12 +583,11 @@ pub fn carry_out(shared: &Arc<DaemonState>, snapshots: &Snapshots) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::net::{Ipv4Addr, TcpListener};
 
     use raft_core::Configuration;
 
     use super::*;
-    use crate::shared::{addresses::Address, tests::new_node};
+    use crate::shared::tests::{listen_as, new_node};
 
     #[tokio::test]
     async fn every_member_of_a_large_cluster_is_asked_for_a_successor() {
@@ -598,14 +597,7 @@ mod tests {
             learners: (6..=last).map(NodeId).collect(),
             ..Configuration::default()
         };
-        let listen = |node| {
-            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-            listener.set_nonblocking(true).unwrap();
-            let (address, name) = (listener.local_addr().unwrap(), String::new());
-            let address = Address { address, name };
-            shared.addresses.learn(NodeId(node), address, &members);
-            listener
-        };
+        let listen = |node| listen_as(&shared, node, "");
         let listeners = Vec::from_iter((2..=last).map(listen));
         shared.core.send_modify(|core| core.latest = members.into());
         shared.cluster.send_replace(Some(ClusterId(7)));

@@ -185,9 +185,8 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     let is_overdue = shared.core().led_since.elapsed() >= REPORTS_PATIENCE;
     let blocks = |version: Version| version < newest && (version > 0 || is_overdue);
     let nodes = highest.iter().filter(|(_, version)| blocks(*version));
-    let names: Vec<_> = nodes.map(|(it, _)| shared.reference(*it).name).collect();
+    let names = shared.names_of(&nodes.map(|(it, _)| *it).collect());
     (newest > in_force && !names.is_empty()).then(|| {
-        let names = names.join(", ");
         format!(
             "version {newest} of the state machine comes into force when all nodes can run it. It waits for the new \
              program on {names}"

@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use raft_core::{Configuration, NodeId};
 use serde::{Deserialize, Serialize};
@@ -28,12 +29,17 @@ struct Known {
     address: Address,
     /// Where its last connection to this node came from.
     seen: Option<IpAddr>,
+    /// See [`AddressBook::mark_expelled`].
+    is_expelled: bool,
 }
 
 impl Known {
     fn at(address: Address) -> Known {
-        let seen = None;
-        Known { address, seen }
+        Known {
+            address,
+            seen: None,
+            is_expelled: false,
+        }
     }
 }
 
@@ -42,12 +48,16 @@ struct Line {
     node_id: String,
     address: SocketAddr,
     name: String,
+    #[serde(default)]
+    is_expelled: bool,
 }
 
 pub struct AddressBook {
     /// None: the addresses are not saved.
     path: Option<PathBuf>,
     by_node: Mutex<BTreeMap<NodeId, Known>>,
+    /// `by_node` has a change that is not in the file.
+    must_save: AtomicBool,
     /// The nodes that gossip has last shown as alive.
     alive: Mutex<BTreeSet<NodeId>>,
     /// The address of this node, if `member` has reported it.
@@ -62,11 +72,14 @@ impl AddressBook {
         let read = |line: Line| {
             let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
             let (address, name) = (line.address, line.name);
-            Some((node, Known::at(Address { address, name })))
+            let mut known = Known::at(Address { address, name });
+            known.is_expelled = line.is_expelled;
+            Some((node, known))
         };
         AddressBook {
             path: Some(path.to_owned()),
             by_node: Mutex::new(lines.into_iter().take(MAX_PEERS).filter_map(read).collect()),
+            must_save: AtomicBool::new(false),
             alive: Mutex::default(),
             own_ip: Mutex::default(),
         }
@@ -102,23 +115,41 @@ impl AddressBook {
         std::iter::once(gossiped).chain(seen).collect()
     }
 
-    /// All nodes, with those that are alive first: the book also keeps former nodes, and many callers ask only the first few.
+    /// The nodes that may be asked, with those that are alive first: the book also keeps former nodes, and many callers ask only the
+    /// first few. [Expelled](Self::mark_expelled) ones are left out, unless gossip shows them as alive.
     pub fn nodes(&self) -> Vec<NodeId> {
-        let mut nodes = Vec::from_iter(locked(&self.by_node).keys().copied());
-        let alive = locked(&self.alive);
+        let (by_node, alive) = (locked(&self.by_node), locked(&self.alive));
+        let mut nodes = Vec::from_iter(by_node.keys().copied());
+        nodes.retain(|node| alive.contains(node) || !by_node[node].is_expelled);
         nodes.sort_by_key(|node| !alive.contains(node));
         nodes
+    }
+
+    /// Marks the nodes that a person has taken out, and other non-members with the same addresses, such as earlier ids of those machines.
+    /// Another cluster may begin on such a machine, and would take a call as a sign that it was founded by mistake. The marks are
+    /// saved, because a node that has lost its log knows no `members`. The entries stay for their names.
+    pub fn mark_expelled(&self, members: &Configuration) {
+        let mut by_node = locked(&self.by_node);
+        let expelled = members.expelled.iter().filter_map(|node| by_node.get(node));
+        let addresses = BTreeSet::from_iter(expelled.map(|known| known.address.address));
+        for (node, known) in by_node.iter_mut() {
+            let is_expelled = !members.contains(*node)
+                && (known.is_expelled || addresses.contains(&known.address.address));
+            self.must_save
+                .fetch_or(is_expelled != known.is_expelled, SeqCst);
+            known.is_expelled = is_expelled;
+        }
     }
 
     pub fn set_alive(&self, nodes: BTreeSet<NodeId>) {
         *locked(&self.alive) = nodes;
     }
 
-    /// Stores the address that gossip reports for `node`. Returns whether the caller should save the address book to the disk.
+    /// Stores the address that gossip reports for `node`.
     ///
     /// The book holds at most [`MAX_PEERS`] nodes. If it is full, a node that is not among the cluster's `members` is evicted to make
     /// room.
-    pub fn learn(&self, node: NodeId, address: Address, members: &Configuration) -> bool {
+    pub fn learn(&self, node: NodeId, address: Address, members: &Configuration) {
         let mut by_node = locked(&self.by_node);
         let was_full = by_node.len() >= MAX_PEERS;
         if was_full && !by_node.contains_key(&node) {
@@ -128,7 +159,7 @@ impl AddressBook {
             }
         }
         let is_still_full = by_node.len() >= MAX_PEERS;
-        match by_node.get_mut(&node) {
+        let must_save = match by_node.get_mut(&node) {
             Some(known) => {
                 let changed = known.address != address;
                 known.address = address;
@@ -141,7 +172,8 @@ impl AddressBook {
                 // In a full book, non-members keep evicting each other. Saving each such change would keep the disk busy.
                 !was_full || members.contains(node)
             }
-        }
+        };
+        self.must_save.fetch_or(must_save, SeqCst);
     }
 
     /// A node has connected from this IP. The port is only a guess, and used for nodes that gossip does not know.
@@ -153,23 +185,40 @@ impl AddressBook {
             Some(known) => known.seen = seen,
             None if full => {}
             None => {
-                by_node.insert(node, Known { address, seen });
+                by_node.insert(
+                    node,
+                    Known {
+                        seen,
+                        ..Known::at(address)
+                    },
+                );
+                self.must_save.store(true, SeqCst);
             }
         }
     }
 
-    /// Saves all addresses as JSON, unless the book has no path. Writes another file and renames it, so that no reader sees half a
-    /// file. Blocks the thread.
+    /// Whether [`Self::save`] has something new to write.
+    pub fn must_save(&self) -> bool {
+        self.must_save.load(SeqCst)
+    }
+
+    /// Saves all addresses, unless the book has no path. Blocks the thread.
     pub fn save(&self) -> io::Result<()> {
-        let Some(path) = &self.path else {
-            return Ok(());
-        };
+        // This comes first, so that a change during the write sets it again.
+        self.must_save.store(false, SeqCst);
+        let saved = self.path.as_ref().map_or(Ok(()), |it| self.write_json(it));
+        saved.inspect_err(|_| self.must_save.store(true, SeqCst))
+    }
+
+    /// Writes another file and renames it, so that no reader sees half a file.
+    fn write_json(&self, path: &Path) -> io::Result<()> {
         let lines: Vec<Line> = locked(&self.by_node)
             .iter()
             .map(|(node, known)| Line {
                 node_id: node.to_string(),
                 address: known.address.address,
                 name: known.address.name.clone(),
+                is_expelled: known.is_expelled,
             })
             .collect();
         let temp_path = path.with_extension("next");
@@ -194,6 +243,21 @@ mod tests {
         Configuration::default()
     }
 
+    fn saves(book: &AddressBook) -> bool {
+        book.must_save() && book.save().is_ok()
+    }
+
+    #[test]
+    fn a_change_is_still_due_after_a_failed_save() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path().join("later");
+        let book = AddressBook::open(&folder.join("addresses"));
+        book.learn(NodeId(1), at(2, "told"), &nobody());
+        book.save().unwrap_err();
+        std::fs::create_dir(folder).unwrap();
+        assert_eq!([saves(&book), saves(&book)], [true, false]);
+    }
+
     #[test]
     fn a_crowd_of_strangers_keeps_nobody_out_and_drives_no_member_away() {
         let book = AddressBook::open(Path::new("none")).never_saved();
@@ -202,10 +266,12 @@ mod tests {
             ..nobody()
         };
         for node in 0..MAX_PEERS as u128 {
-            assert!(book.learn(NodeId(node), at(1, "crowd"), &members));
+            book.learn(NodeId(node), at(1, "crowd"), &members);
+            assert!(saves(&book));
         }
         let newcomer = NodeId(MAX_PEERS as u128);
-        assert!(!book.learn(newcomer, at(2, "newcomer"), &members));
+        book.learn(newcomer, at(2, "newcomer"), &members);
+        assert!(!saves(&book));
         assert_eq!(book.get(newcomer), Some(at(2, "newcomer")));
         assert_eq!(book.get(NodeId(0)), Some(at(1, "crowd")));
         assert_eq!(book.nodes().len(), MAX_PEERS);
@@ -218,11 +284,14 @@ mod tests {
         let book = AddressBook::open(&path);
         book.notice(NodeId(1), at(1, "seen"));
         assert_eq!(book.get(NodeId(1)), Some(at(1, "seen")));
-        assert!(book.learn(NodeId(1), at(2, "told"), &nobody()));
         assert!(
-            !book.learn(NodeId(1), at(2, "told"), &nobody()),
-            "nothing new"
+            saves(&book),
+            "gossip may only confirm it, which is no change"
         );
+        for is_new in [true, false] {
+            book.learn(NodeId(1), at(2, "told"), &nobody());
+            assert_eq!(saves(&book), is_new);
+        }
         book.notice(NodeId(1), at(3, "seen"));
         assert_eq!(book.get(NodeId(1)), Some(at(2, "told")));
         book.save().unwrap();
@@ -255,5 +324,33 @@ mod tests {
         let path = directory.path().join("addresses");
         std::fs::write(&path, b"\xff{").unwrap();
         assert_eq!(AddressBook::open(&path).get(NodeId(1)), None);
+    }
+
+    #[test]
+    fn the_machine_of_an_expelled_node_is_not_asked_until_a_new_node_runs_there() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("addresses");
+        // As earlier versions have written it.
+        std::fs::write(
+            &path,
+            r#"[{"node_id":"1","address":"127.0.0.1:1","name":""}]"#,
+        )
+        .unwrap();
+        let (book, mut members) = (AddressBook::open(&path), nobody());
+        for node in 2..=5 {
+            book.learn(NodeId(node), at(2, "one machine"), &members);
+        }
+        assert!(saves(&book));
+        members.expelled.insert(NodeId(3));
+        book.mark_expelled(&members);
+        assert!(saves(&book));
+
+        let book = AddressBook::open(&path);
+        book.mark_expelled(&nobody());
+        assert_eq!(book.nodes(), [NodeId(1)], "also without a log");
+        members.learners.insert(NodeId(4));
+        book.mark_expelled(&members);
+        book.set_alive([NodeId(5)].into());
+        assert_eq!(book.nodes(), [5, 1, 4].map(NodeId));
     }
 }

@@ -99,10 +99,20 @@ impl DaemonState {
         agreement?.ok()
     }
 
-    /// The names of these nodes, for people.
+    /// The names of these nodes, for people. If another member has the same name, as after the loss of a disk, the id is added.
     pub fn names_of(&self, nodes: &BTreeSet<NodeId>) -> String {
-        let names: Vec<String> = nodes.iter().map(|node| self.name_of(*node)).collect();
-        names.join(", ")
+        let members = self.core().latest.members();
+        let describe = |node: &NodeId| {
+            let name = self.name_of(*node);
+            match members
+                .iter()
+                .any(|it| it != node && self.name_of(*it) == name)
+            {
+                true => format!("{name} (id {:.8})", node.to_string()),
+                false => name,
+            }
+        };
+        Vec::from_iter(nodes.iter().map(describe)).join(", ")
     }
 
     /// What the cluster waits for before plain text can end. `None`: it is open or secure.
@@ -166,7 +176,7 @@ mod tests {
     use raft_core::Configuration;
 
     use super::*;
-    use crate::shared::tests::new_node;
+    use crate::shared::tests::{listen_as, new_node};
 
     #[test]
     fn who_speaks_tls_gets_no_second_certificate_without_a_token() {
@@ -214,5 +224,20 @@ mod tests {
         assert_eq!(settled(4, 5), None);
         assert_eq!(settled(5, 4), None);
         assert_eq!(settled(5, 5), Some(agreement));
+    }
+
+    #[test]
+    fn a_node_that_shares_its_name_is_named_with_its_id() {
+        let (shared, old) = (new_node(), u128::MAX);
+        for (node, name) in [(2, "n2"), (3, "n3"), (old, "n3")] {
+            listen_as(&shared, node, name);
+        }
+        let members = Configuration {
+            voters: [2, 3, old].map(NodeId).into(),
+            ..Configuration::default()
+        };
+        shared.core.send_modify(|core| core.latest = members.into());
+        let names = shared.names_of(&[2, old].map(NodeId).into());
+        assert_eq!(names, "n2, n3 (id ffffffff)");
     }
 }

@@ -544,14 +544,14 @@ fn other_calls(cluster: &Cluster) {
             let announce = member::AnnounceRequest {
                 raft_port,
                 cluster_id: id(16),
-                all_seal: false,
+                ..Default::default()
             };
             member.announce(announce).await.unwrap_err();
         }
         let announce = member::AnnounceRequest {
             raft_port: 6004,
             cluster_id: id(3),
-            all_seal: false,
+            ..Default::default()
         };
         member.announce(announce).await.unwrap_err();
         state_machine_calls(StateMachineClient::new(channel(cluster, 6005))).await;
