@@ -37,7 +37,7 @@ const REACH_DEADLINE: Duration = Duration::from_secs(1);
 /// How long one node may take to answer. Before a node promises, it waits to see whether there is a leader.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A part of the refusal of a node with an empty disk.
+/// A node with an empty disk refuses the calls of a recovery with these words.
 const EMPTY_NODE: &str = "this node belongs to no cluster";
 
 /// The beginning of the reason for a node of a secure cluster that runs, but does not accept this client, or the other way round.

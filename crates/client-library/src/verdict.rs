@@ -361,8 +361,8 @@ impl<'a> ClusterView<'a> {
         !node.name.is_empty() && self.living_nodes().any(has_its_name)
     }
 
-    /// Nodes that are stopped one by one give up their votes. If only one of three or more is left, no voter is missing, and yet new
-    /// writes have a single copy. A cluster of two never promises more, because it has only one voter.
+    /// Warns if only one of three or more members runs. Nodes that are stopped one by one give up their votes, so no voter is missing,
+    /// but new writes have a single copy. A cluster of two gets no warning, because it always has only one voter.
     fn last_node(&self) -> Option<RatedTrouble> {
         let members = self.nodes.iter().filter(|it| is_member(it.status));
         let (living, away): (Vec<_>, Vec<_>) = members.partition(|it| it.lives);

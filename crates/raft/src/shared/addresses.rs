@@ -127,7 +127,7 @@ impl AddressBook {
 
     /// Marks the nodes that a person has taken out, and other non-members with the same addresses, such as earlier ids of those machines.
     /// Another cluster may begin on such a machine, and would take a call as a sign that it was founded by mistake. The marks are
-    /// saved, because a node that has lost its log knows no `members`. The entries stay for their names.
+    /// saved, because a node that has lost its log knows no `members`. Marked nodes stay in the book, so that messages can name them.
     pub fn mark_expelled(&self, members: &Configuration) {
         let mut by_node = locked(&self.by_node);
         let expelled = members.expelled.iter().filter_map(|node| by_node.get(node));
