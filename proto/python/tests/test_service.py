@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 import types
+from contextlib import closing
 from datetime import datetime, timezone
 from pathlib import Path
 from unittest.mock import Mock
@@ -406,6 +407,13 @@ def test_the_log_of_sqlite_shrinks_after_a_large_restore(tmp_path):
     new.stop()
 
 
+def copy_state(old, new):
+    with new.scratch() as file:
+        file.writelines(old.snapshot())
+        file.flush()
+        new.switch(new.read(file), old.applied, old.term)
+
+
 @pytest.mark.parametrize(
     "columns",
     [
@@ -426,11 +434,50 @@ def test_a_schema_that_needs_the_clock_or_functions_of_the_program_is_restored(t
 
     old, new = OnDisk(Checked, tmp_path / "old"), OnDisk(Checked, tmp_path / "new")
     assert kinds_of(old, b'["fill"]') == [OK]
-    with new.scratch() as file:
-        file.writelines(old.snapshot())
-        file.flush()
-        new.switch(new.read(file), 1, 1)
+    copy_state(old, new)
     assert new.query(b'["ids","t"]') == (OK, b"[7]")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE VIRTUAL TABLE words USING fts4(number, content=numbers)",
+        "CREATE VIRTUAL TABLE words USING fts4(number, compress=pack, uncompress=unpack)",
+        "ALTER TABLE numbers ADD day TEXT AS (json_extract(added, '$.day'))",
+        "ALTER TABLE numbers ADD name TEXT DEFAULT TRUE",
+    ],
+)
+def test_a_state_that_sqlite_accepts_and_cannot_verify_is_restored(tmp_path, statement):
+    old, new = OnDisk(Stored, tmp_path / "old"), OnDisk(Stored, tmp_path / "new")
+    assert kinds_of(old, b'["add",7]', b'["sql","%s"]' % statement.encode()) == [OK, OK]
+    copy_state(old, new)
+    assert new.query(b'["sum"]') == (OK, b"7")
+
+
+def test_a_damaged_database_is_not_restored(tmp_path):
+    old, new = OnDisk(Stored, tmp_path / "old"), OnDisk(Stored, tmp_path / "new")
+    # The pages of this table now belong to nothing.
+    old.db.own("PRAGMA writable_schema = ON")
+    old.db.own("DELETE FROM sqlite_master WHERE tbl_name = 'once'")
+    with pytest.raises(ValueError, match="damaged"):
+        copy_state(old, new)
+
+
+@pytest.mark.parametrize("word", ["NOW", b"now", "now\0x", "subsec", b"SubSecond"])
+def test_no_word_for_the_present_reads_the_clock_of_the_node(word):
+    class Fixed(Stored):
+        now = 86_400.25
+
+    asked = "SELECT datetime(?)", [word]
+    with closing(sqlite3.connect(":memory:")) as plain:
+        (real,) = plain.execute(*asked).fetchone()
+    # The answer has the form that this version of SQLite gives. Old ones answer NULL to `subsec`.
+    assert Fixed().db.execute(*asked).fetchone()[0] == (real and "1970-01-02 00:00:00.250"[: len(real)])
+
+
+def test_the_message_of_a_trigger_is_not_taken_for_trouble_of_the_disk(tmp_path):
+    trigger = b"CREATE TRIGGER shut BEFORE INSERT ON numbers BEGIN SELECT RAISE(ABORT, 'database is locked'); END"
+    assert kinds_of(OnDisk(Stored, tmp_path), b'["sql","%s"]' % trigger, b'["add",1]') == [OK, REJECTED]
 
 
 def test_a_schema_that_comes_too_late_is_named(tmp_path, capfd):

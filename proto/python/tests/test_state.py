@@ -755,6 +755,27 @@ def test_an_object_that_remembers_what_it_has_calculated_is_refused(capfd):
     assert "Order.total cannot be a cached_property" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "python, before, after",
+    [((3, 14), "", "from later import Job"), ((3, 15), "lazy from unused import Job", "")],
+)
+def test_a_dataclass_that_is_imported_late_is_known(monkeypatch, tmp_path, python, before, after):
+    if sys.version_info < python:
+        pytest.skip(f"it needs Python {python}")
+    for name in ("later", "unused"):
+        (tmp_path / f"{name}.py").write_text(f"from {__name__} import Job")
+    monkeypatch.syspath_prepend(tmp_path)
+    module = types.ModuleType("late")
+    monkeypatch.setitem(sys.modules, "late", module)
+    vars(module).update(Replicated=Replicated, command=command)
+    # An annotation would count as the first use of a lazy import.
+    program = f"class Late(Replicated):\n @command\n def push(self, job{after and ': Job'}): return job.text"
+    exec("\n".join([before, program, after]), vars(module))
+    push = b'["push",{"$type":"Job","text":"a","tags":[],"owner":null}]'
+    (outcome,) = Memory(module.Late).execute([Committed(1, 1, 1, push)], 0)
+    assert (outcome.kind, outcome.data) == (OK, b'"a"')
+
+
 def new_name():
     return f"{uuid.uuid4()}"
 

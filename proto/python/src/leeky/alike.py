@@ -23,6 +23,7 @@ _ANOTHER_EACH_TIME = {
     *(time.time, time.time_ns, time.monotonic, time.monotonic_ns),
     *(datetime.datetime.now, datetime.datetime.today, datetime.date.today),
     *(os.urandom, uuid.uuid1, uuid.uuid4, secrets.token_bytes, secrets.token_hex, secrets.token_urlsafe),
+    *(getattr(uuid, name) for name in ("uuid6", "uuid7") if hasattr(uuid, name)),  # since Python 3.14
 }
 
 

@@ -304,7 +304,8 @@ class Answers:
                 raise OtherAnswer(
                     f"entry {entry.index}, {name}, had another answer before the program was changed (now it is "
                     f"{'refused' if is_refused else 'done'}), so this process ends. Treat old entries as before: see "
-                    f"Replicated.program_versions. If the past may change, remove {self._path} on every node"
+                    f"Replicated.program_versions. If the past may change, remove {self._path} on every node. "
+                    "Another version of Python counts as a change, too"
                 )
         if entries:
             place = entries[0].index % self.ENTRIES * size

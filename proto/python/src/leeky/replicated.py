@@ -10,6 +10,7 @@ import inspect
 import json
 import sys
 import traceback
+import types
 from collections.abc import MutableSequence, Sequence
 from contextlib import suppress
 from typing import Any, Callable, NamedTuple, TypeVar, overload
@@ -71,7 +72,7 @@ def timer(*, at: Callable[[Any], float | None], since: int = 1) -> Callable[[Met
     """
 
     def mark(method: Method) -> Method:
-        if len(inspect.signature(method).parameters) != 1:
+        if len(_signature(method).parameters) != 1:
             raise TypeError(f"{method.__name__}: a timer has no parameter but self")
         method.leeky_at, method.leeky_since = at, since  # type: ignore[attr-defined]
         return _mark(method, "timer")
@@ -79,8 +80,17 @@ def timer(*, at: Callable[[Any], float | None], since: int = 1) -> Callable[[Met
     return mark
 
 
+def _signature(method: Callable[..., Any]) -> inspect.Signature:
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # An annotation may name a class that is defined later, or only for a type checker.
+        return inspect.signature(method, annotation_format=Format.FORWARDREF)
+    return inspect.signature(method)
+
+
 def _mark(method: Method, kind: str) -> Method:
-    parameters = list(inspect.signature(method).parameters.values())[1:]
+    parameters = list(_signature(method).parameters.values())[1:]
     if any(parameter.kind in (parameter.KEYWORD_ONLY, parameter.VAR_KEYWORD) for parameter in parameters):
         raise TypeError(f"{method.__name__}: a {kind} cannot have keyword-only parameters")
     if method.__name__ in RESERVED or method.__name__.startswith("_"):
@@ -312,7 +322,7 @@ class Methods:
                 if kind == "timer":
                     self.timers.append(method)
                 else:
-                    self.by_name[name] = kind, inspect.signature(method)
+                    self.by_name[name] = kind, _signature(method)
                 self._since[name] = since = getattr(method, "leeky_since", 1)
                 if since > program.program_versions[1]:
                     raise TypeError(
@@ -325,7 +335,11 @@ class Methods:
     def resolve(self, name: Any) -> type:
         """The dataclass of that name, as one of the program's modules knows it."""
         for module in self._modules:
-            kind = module.get(name) if isinstance(name, str) else None
+            kind: Any = module.get(name) if isinstance(name, str) else None
+            # Until its first use, a `lazy` import (Python 3.15) is a placeholder. That use may come on only one node.
+            if type(kind) is getattr(types, "LazyImportType", None):
+                with suppress(ImportError):
+                    kind = kind.resolve()
             if isinstance(kind, type) and hasattr(kind, "__dataclass_fields__"):
                 return kind
         raise ValueError(f"the program knows no dataclass {name}: its module must have it by that name")
@@ -438,5 +452,6 @@ def is_trouble_of_this_node(error: BaseException) -> bool:
     if isinstance(error, OSError):
         return error.errno in _DISK
     if type(error).__module__ == "sqlite3":
-        return str(error) in _SQLITE
+        # A trigger raises an IntegrityError, with any text that its author has chosen.
+        return type(error).__name__ != "IntegrityError" and str(error) in _SQLITE
     return isinstance(error, MemoryError)

@@ -46,7 +46,7 @@ SNAPSHOT_SIGN_SECONDS = 3.0
 #: After the order to end, how long the last answers may take.
 STOP_SECONDS = 0.2
 
-#: How many calls of functions may be within each other in a command or query. With more it fails, on all nodes alike.
+#: How many calls of functions may be within each other in a command or query. The true limit varies by a few calls.
 RECURSION_MAX = 2000
 
 #: The stack for them, also for those within code in C. Only what is used of it takes memory.

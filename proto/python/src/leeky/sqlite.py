@@ -27,6 +27,9 @@ SYNC_SECONDS = 2.0
 #: SQLite cuts its write-ahead log back to this size. A restore makes that file as large as the whole state.
 WAL_BYTES_KEPT = 16 << 20
 
+#: The words for which SQLite reads the clock, each with the modifiers that give the same result from Unix time.
+_PRESENT = {"now": ["unixepoch"], "subsec": ["unixepoch", "subsec"], "subsecond": ["unixepoch", "subsec"]}
+
 
 class ReplicatedSQLite(Replicated):
     """A program whose state is the database ``self.db``, and outlives the process.
@@ -110,8 +113,8 @@ class Database(sqlite3.Connection):
             values.append("now")
         if any(str(value).lower() in ("localtime", "utc") for value in values):
             _refuse(f"{name}() with the time zone")
-        if str(values[start]).lower() == "now":
-            values[start : start + 1] = [self.program.now, "unixepoch"]
+        if modifiers := _PRESENT.get(_as_word(values[start])):
+            values[start : start + 1] = [self.program.now, *modifiers]
         marks = ", ".join("?" * len(values))
         return self._dates.execute(f"SELECT {name}({marks})", values).fetchone()[0]
 
@@ -239,10 +242,16 @@ class Cursor(sqlite3.Cursor):
                 statement = ""
             else:
                 statement += ";"
-        # Warn unless the rest is only comments.
-        if not sqlite3.complete_statement(";" + statement):
+        # Warn unless the rest is only comments. Newer SQLite wants the end of the line after a comment.
+        if not sqlite3.complete_statement(f";{statement}\n"):
             self.connection._warnings.add("the last statement of a script was not run: put ; before a comment")
         return self
+
+
+def _as_word(value: Any) -> str:
+    """An argument of a date function as SQLite reads it: a blob counts as text, and a zero byte ends it."""
+    text = value.decode("ascii", "replace") if isinstance(value, bytes) else str(value)
+    return text.partition("\0")[0].lower()
 
 
 def _refuse(what: str) -> None:
@@ -543,15 +552,19 @@ def _connect(path: str | Path) -> sqlite3.Connection:
 
 
 def _is_damaged(database: sqlite3.Connection) -> bool:
-    """Check the database of a snapshot, as far as that needs neither the functions of the program nor its clock."""
+    """Whether the pages of a snapshot's database do not fit together.
+
+    SQLite checks that first. Its further checks, of values and of full-text indexes, do not count: they may need
+    functions of the program, and they fail for some states that SQLite itself has accepted.
+    """
     database.execute("PRAGMA ignore_check_constraints = ON")
     try:
-        return bool(database.execute("PRAGMA quick_check").fetchone()[0] != "ok")
-    except sqlite3.OperationalError as error:
-        # A generated column or an index needs them. The checksums of the snapshot have shown that it has arrived whole.
-        if str(error).startswith(("unknown function", "no such function", "no such collation")):
-            return False
-        raise
+        ((finding,),) = database.execute("PRAGMA quick_check(1)")
+    except (sqlite3.OperationalError, sqlite3.IntegrityError) as error:
+        if is_trouble_of_this_node(error):
+            raise
+        return False
+    return bool(finding.startswith("*** in database"))
 
 
 def _complete(execute: Callable[[str], Any]) -> None:

@@ -605,7 +605,8 @@ def note_attribute(owner: Any, name: str) -> None:
 def place_attribute(owner: Any, name: str, value: Any) -> None:
     """Note a new value of an attribute."""
     journal = _thread.journal
-    if journal is not None and _is_new(value):
+    # The attribute is set already, and a call of `_is_new` could overflow the stack.
+    if journal is not None and type(value) not in _SETTLED:
         journal.placed.append((owner, name, value))
 
 
