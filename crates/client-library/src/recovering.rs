@@ -37,12 +37,6 @@ const REACH_DEADLINE: Duration = Duration::from_secs(1);
 /// How long one node may take to answer. Before a node promises, it waits to see whether there is a leader.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A node with an empty disk refuses the calls of a recovery with these words.
-const EMPTY_NODE: &str = "this node belongs to no cluster";
-
-/// The beginning of the reason for a node of a secure cluster that runs, but does not accept this client, or the other way round.
-const DENIED: &str = "it runs, and this client cannot ask it: ";
-
 /// Between two looks whether the new cluster is there.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -52,7 +46,7 @@ pub struct Survivors {
     credentials: Credentials,
     logs: BTreeMap<NodeId, NodeLog>,
     /// Why an address gave no answer.
-    unanswered: BTreeMap<SocketAddr, String>,
+    unanswered: BTreeMap<SocketAddr, CallFailure>,
     /// The node whose log the new cluster begins with.
     source: NodeId,
     /// The lost cluster.
@@ -261,7 +255,7 @@ impl Client {
         let mut survivors = Survivors {
             credentials: self.options.credentials.clone(),
             logs,
-            unanswered: unanswered.into_iter().map(with_reason).collect(),
+            unanswered: unanswered.into_iter().collect(),
             source,
             cluster_id,
             // The id of the new cluster.
@@ -301,16 +295,13 @@ impl Client {
     }
 }
 
-/// An address that gave no answer, with the reason in words.
-fn with_reason((address, failure): (SocketAddr, CallFailure)) -> (SocketAddr, String) {
-    let denied = if failure.is_denial() { DENIED } else { "" };
-    (address, format!("{denied}{}", failure.reason()))
-}
-
-/// A member of the lost cluster that gave no answer, in words.
-struct UnseenNode {
+/// A member of the lost cluster that gave no answer.
+struct UnseenNode<'a> {
     name: String,
     address: String,
+    /// How the call to its address has failed, if it has.
+    failure: Option<&'a CallFailure>,
+    /// Why it was not seen, for people.
     reason: String,
 }
 
@@ -329,7 +320,8 @@ impl Survivors {
             let is_ours = *theirs == self.cluster_id;
             if !is_ours && let Some(address) = log.address {
                 let reason = format!("belongs to cluster {}", hex(theirs));
-                self.unanswered.insert(address, reason);
+                let failure = CallFailure::of_kind(ErrorKind::OtherCluster, reason);
+                self.unanswered.insert(address, failure);
                 let mut predecessors = log.survivor.configuration.predecessors.iter();
                 if predecessors.any(|it| wire::id_bytes(it.0) == self.cluster_id) {
                     self.replaced = Some((theirs.clone(), address));
@@ -353,7 +345,7 @@ impl Survivors {
     /// For a disaster recovery: lists the members of the lost cluster that did not answer, each with its name, its address and
     /// the reason. The list of members comes from the surviving node with the most up-to-date log, because that log has the
     /// newest configuration.
-    fn unseen(&self) -> Vec<UnseenNode> {
+    fn unseen(&self) -> Vec<UnseenNode<'_>> {
         // In a tie, prefer the source: the node whose log the new cluster starts from.
         let best_node = best(&self.survivors(), Some(self.source));
         let best_log = best_node.and_then(|node| self.logs.get(&node));
@@ -362,20 +354,29 @@ impl Survivors {
         let is_unseen = |node: &&NodeReference| seen().all(|it| it.node_id != node.node_id);
         let in_words = |node: &NodeReference| {
             let is_taken = |address| self.logs.values().any(|log| log.address == Some(address));
-            let reason = address_of(node).and_then(|address| match is_taken(address) {
-                true => Some("another node is at its address"),
-                false => self.unanswered.get(&address).map(String::as_str),
-            });
+            let failure = address_of(node).and_then(|address| self.unanswered.get(&address));
+            let reason = match failure {
+                Some(it) if it.is_denial() => {
+                    format!("it runs, and this client cannot ask it: {}", it.reason())
+                }
+                Some(it) => it.reason(),
+                None if address_of(node).is_some_and(is_taken) => {
+                    "another node is at its address".to_owned()
+                }
+                None => "its address is not known".to_owned(),
+            };
             let mut name = display_name(node);
             // The id tells this node from a new one that runs in its place.
-            let is_emptied = reason.is_some_and(|it| it.contains(EMPTY_NODE));
+            let refusal = failure.and_then(CallFailure::refusal);
+            let is_emptied = refusal.is_some_and(|it| it.kind == ErrorKind::NoCluster);
             if is_emptied || seen().any(|it| display_name(it) == name) {
                 name = format!("{name} (id {})", short_id(node));
             }
             UnseenNode {
                 name,
                 address: printable(&node.address),
-                reason: printable(reason.unwrap_or("its address is not known")),
+                failure,
+                reason: printable(&reason),
             }
         };
         members.filter(is_unseen).map(in_words).collect()
@@ -541,14 +542,16 @@ impl Survivors {
     fn check_no_unseen_node_runs(&self) -> Result<(), ClientError> {
         let refuse = |sentence: String| Err(ClientError::NoRecovery(sentence));
         let unseen = self.unseen();
-        let unseen_because = |why: &str| unseen.iter().find(|it| it.reason.starts_with(why));
-        if let Some(UnseenNode { address, .. }) = unseen_because("no raft daemon") {
+        let unseen_because =
+            |why: fn(&CallFailure) -> bool| unseen.iter().find(|it| it.failure.is_some_and(why));
+        let is_too_old = |it: &CallFailure| matches!(it, CallFailure::NoRaftDaemon(_));
+        if let Some(UnseenNode { address, .. }) = unseen_because(is_too_old) {
             return refuse(format!(
                 "the node at {address} runs, and its program does not know of recoveries: it would go on in the old \
                  cluster. Start the present version there, or switch it off"
             ));
         }
-        if let Some(UnseenNode { name, reason, .. }) = unseen_because(DENIED) {
+        if let Some(UnseenNode { name, reason, .. }) = unseen_because(CallFailure::is_denial) {
             return refuse(format!(
                 "the log of {name} may be better, and nobody can tell: {reason}. Put that right, or switch {name} off"
             ));

@@ -920,9 +920,8 @@ async fn a_spare_counts_when_it_has_caught_up_and_no_voter_is_missing() {
     ran.assert_says("the leader has not said");
 }
 
-/// An operator who believed that nothing has happened could begin a second cluster elsewhere.
-#[tokio::test]
-async fn a_step_of_a_recovery_without_an_answer_leaves_doubt() {
+/// The last of three voters. It names these `members`.
+async fn survivor(members: Vec<NodeReference>) -> Fake {
     let node = Fake::start().await;
     let own = node.reference("anna");
     let id = wire::id_from_bytes("node_id", &own.node_id).unwrap();
@@ -938,8 +937,35 @@ async fn a_step_of_a_recovery_without_an_answer_leaves_doubt() {
         cluster_id: fake::CLUSTER.to_vec().into(),
         ends: Some(wire::raft::Position { index: 9, term: 1 }),
         configuration: configuration.into(),
+        members,
         ..Default::default()
     });
+    node
+}
+
+#[tokio::test]
+async fn a_member_that_does_not_know_of_recoveries_prevents_one() {
+    // This server has no services, so it knows no call.
+    let incoming = tonic::transport::server::TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let old = NodeReference {
+        address: incoming.local_addr().unwrap().to_string(),
+        ..Default::default()
+    };
+    let server = tonic::transport::Server::builder().add_routes(Default::default());
+    tokio::spawn(server.serve_with_incoming(incoming));
+    let ran = survivor(vec![old]).await.run(&["recover", "--yes"]).await;
+    assert_eq!(ran.code, 24, "{}", ran.stderr);
+    assert!(
+        ran.stderr.contains("does not know of recoveries"),
+        "{}",
+        ran.stderr
+    );
+}
+
+/// An operator who believed that nothing has happened could begin a second cluster elsewhere.
+#[tokio::test]
+async fn a_step_of_a_recovery_without_an_answer_leaves_doubt() {
+    let node = survivor(Vec::new()).await;
     for (failure, code) in [
         (refusal(ErrorKind::NoRecovery, "it has a leader"), 24),
         (refusal(ErrorKind::StateMachineDown, "it hangs"), 12),
