@@ -125,7 +125,7 @@ pub enum Input {
     Condition {
         /// The running state machine has applied all entries up to here. None if it does not answer.
         applied: Option<Index>,
-        /// The log time at which the state machine wants to be called next, in milliseconds. None: never. Until then
+        /// The log time of the next timer, such as that of the state machine, in milliseconds. None: never. Until then
         /// the leader appends an entry, if nobody else does (rule: timers).
         timer_ms: Option<u64>,
         /// The log may not grow: the disk is full, or the log has reached its limit.

@@ -537,6 +537,11 @@ impl Raft {
         Some(self.leading()?.log_time_ms().max(self.log.last_log_time_ms))
     }
 
+    /// The log time of the last entry. A new leader counts on from there.
+    pub fn last_log_time_ms(&self) -> u64 {
+        self.log.last_log_time_ms
+    }
+
     /// Operators' orders to skip an entry, committed or not: the index of each order, and the index of the
     /// entry that it names. The driver must know an order before it applies that entry (rule: skipped entry).
     pub fn skips(&self) -> &BTreeMap<Index, Index> {

@@ -68,6 +68,10 @@ pub trait Surroundings {
     fn served(&self) -> Option<Index>;
     /// The log time at which the running state machine wants to be called next, in milliseconds (rule: timers).
     fn timer_ms(&self) -> Option<u64>;
+    /// The first log time after `after_ms` at which a join token ends. That counts as a timer, too.
+    fn token_end_ms(&self, _after_ms: u64) -> Option<u64> {
+        None
+    }
     /// The versions that the state machine could run when it last served; the default if none has served yet (rule:
     /// version in force).
     fn versions(&self) -> Versions;
@@ -271,9 +275,10 @@ impl<C: Callers> Entries<C> {
         self.next_health_report = now + CONDITION_INTERVAL;
         let unix_ms = node.unix_ms();
         self.step(now, Input::Clock { unix_ms });
+        let token_end_ms = node.token_end_ms(self.last_log_time_ms());
         let condition = Input::Condition {
             applied: node.served(),
-            timer_ms: node.timer_ms(),
+            timer_ms: node.timer_ms().into_iter().chain(token_end_ms).min(),
             log_full: node.log_full(),
             versions: node.versions(),
         };

@@ -44,6 +44,7 @@ struct Rest {
     sessions: usize,
     log_full: bool,
     unix_ms: u64,
+    token_end_ms: Option<u64>,
 }
 
 impl Surroundings for Rest {
@@ -61,6 +62,10 @@ impl Surroundings for Rest {
 
     fn timer_ms(&self) -> Option<u64> {
         None
+    }
+
+    fn token_end_ms(&self, after_ms: u64) -> Option<u64> {
+        self.token_end_ms.filter(|it| *it > after_ms)
     }
 
     fn versions(&self) -> Versions {
@@ -250,6 +255,29 @@ fn command(bytes: usize) -> Payload {
         acked_below: 0,
         bytes: Bytes::from(vec![b'a'; bytes]),
     })
+}
+
+#[test]
+fn an_idle_leader_writes_log_time_down_until_a_join_token_has_ended() {
+    let mut bench = Bench::leader();
+    bench.rest.token_end_ms = Some(90_000);
+    let before = bench.last.index;
+    let end = bench.now + Duration::from_secs(300);
+    while bench.now < end {
+        bench.now = bench.now + Duration::from_millis(100);
+        bench.entries.begin_round(bench.now, &bench.rest);
+        bench.hear(Input::Tick);
+        bench.sync();
+        bench.ack(2);
+        bench.ack(3);
+    }
+    assert_eq!(bench.entries.role(), RoleName::Leader);
+    assert_eq!(bench.entries.last_log_time_ms() / 1000, 90);
+    assert_eq!(
+        bench.last.index - before,
+        2,
+        "after a minute, and at the end"
+    );
 }
 
 #[test]

@@ -6,8 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use member_core::Seal;
+use prost::Message as _;
 use raft_client::Credentials;
-use wire::raft::NodeStatus;
+use wire::raft::{JoinToken, NodeStatus};
 use wire::tls::AUTHORITY_FILE;
 use wire::tls::gossip::GossipKeys;
 use wire::tls::newcomers::{FIRST_FILE, NODE_FILE, Secrets};
@@ -95,6 +96,28 @@ fn a_first_token_that_cannot_be_read_is_reported_and_read_later() {
     std::fs::rename(&kept, &file).unwrap();
     wait_for_members(&cluster, 2);
     assert_eq!(has_alarm(&cluster), Some(false));
+}
+
+#[test]
+fn a_token_that_has_ended_in_an_idle_cluster_does_not_come_back() {
+    let mut cluster = Cluster::new(1);
+    let data = cluster.node(1).data.clone();
+    succeeds(&cluster, &["init", "--data", data.to_str().unwrap()]);
+    let file = data.join(FIRST_FILE);
+    let mut token = JoinToken::decode(&*std::fs::read(&file).unwrap()).unwrap();
+    token.ends_ms = 5_000;
+    std::fs::write(&file, token.encode_to_vec()).unwrap();
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    let ended = |it: &Cluster| succeeds(it, &["tokens"]).find("has ended");
+    cluster.eventually("it ends", SOON, ended);
+    cluster.eventually("all entries are committed", SOON, |it| {
+        it.status(1).filter(|it| it.commit_index == it.last_index)
+    });
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.wait_for_leader(&[1], None, SOON);
+    assert!(ended(&cluster).is_some());
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The tokens with which new nodes join a secure cluster. They are a part of what all nodes have agreed on, so a token is used up,
 //! or revoked, for all nodes at once. Of the secret the cluster keeps only a hash.
 //!
-//! A token ends by log time. So it may end late, and never early, whatever the clocks show.
+//! A token ends by log time. So it may end late, and never early, whatever the clocks show. The leader writes that time into
+//! the log (rule: timers), so that the next leader does not accept the token again.
 
 use raft_core::NodeId;
 use raft_disk::KEEP_FILES;

@@ -142,6 +142,12 @@ impl Surroundings for Parts {
         Some(self.shared.machine.borrow().timer_ms).filter(|timer| *timer != 0)
     }
 
+    fn token_end_ms(&self, after_ms: u64) -> Option<u64> {
+        let agreement = self.shared.agreement.borrow();
+        let ends = agreement.tokens.iter().map(|token| token.ends_ms);
+        ends.filter(|ends_ms| *ends_ms > after_ms).min()
+    }
+
     fn versions(&self) -> Versions {
         self.shared.machine.borrow().versions
     }
