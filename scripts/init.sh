@@ -54,12 +54,12 @@ terminated=no announced=no
 started_at=0 state_machine_started_at=0
 state_machine_back_off_ms=$BACK_OFF_MIN_MS restart_back_off_ms=$BACK_OFF_MIN_MS
 
-say() {
-  local line
+say() { # TEXT [LEVEL]
+  local line level=${2:-INFO}
   if [ "${BASH_VERSINFO[0]}" -ge 5 ]; then
-    TZ=UTC printf -v line '%(%Y-%m-%dT%H:%M:%SZ)T  INFO init: %s\n' -1 "$*"
+    TZ=UTC printf -v line '%(%Y-%m-%dT%H:%M:%SZ)T  %s init: %s\n' -1 "$level" "$1"
   else
-    printf -v line 'INFO init: %s\n' "$*"
+    printf -v line '%s init: %s\n' "$level" "$1"
   fi
   if [ ${#unsaid} -lt $UNSAID_CHARACTERS_MAX ]; then unsaid+=$line; else missing=$((missing + 1)); fi
   speak
@@ -67,7 +67,7 @@ say() {
 
 speak() {
   if [ -n "$speaker" ] || [ -z "$unsaid" ]; then return; fi
-  if [ $missing -gt 0 ]; then unsaid+="INFO init: $missing lines are missing here: for a while, nobody read them"$'\n'; fi
+  if [ $missing -gt 0 ]; then unsaid+="WARN init: $missing lines are missing here: for a while, nobody read them"$'\n'; fi
   printf '%s' "$unsaid" &
   speaker=$! unsaid='' missing=0
 }
@@ -159,8 +159,10 @@ await_child() {
   done
 }
 
-# Forgets an ended child and says so. `name` is empty if it was a timer.
+# Forgets an ended child and says so, as a warning unless the node was asked to stop. `name` is empty if it was a timer.
 note_end() {
+  local level=WARN
+  if [ $terminated = yes ]; then level=INFO; fi
   name=''
   case $ended in
   "$raft") name=raft raft='' ;;
@@ -176,9 +178,9 @@ note_end() {
   if [ -n "$name" ]; then
     forget "$name"
     if [ "$code" -gt 128 ]; then
-      say "$name was killed by signal $((code - 128))"
+      say "$name was killed by signal $((code - 128))" $level
     else
-      say "$name ended with exit code $code"
+      say "$name ended with exit code $code" $level
     fi
   fi
 }
@@ -203,7 +205,7 @@ supervise() {
     await_child
     if [ -z "$ended" ]; then continue; fi
     if [ "$ended" = "$deadline" ]; then
-      say "raft did not end within $RAFT_GRACE_S s: killed"
+      say "raft did not end within $RAFT_GRACE_S s: killed" WARN
       send KILL "$raft"
     elif [ "$ended" = "$back_off" ]; then
       back_off=''
@@ -239,7 +241,7 @@ await_end() {
     await_child
     if [ -z "$ended" ]; then continue; fi
     if [ "$ended" = "$deadline" ]; then
-      say "not ended within $late s: killed"
+      say "not ended within $late s: killed" WARN
       send KILL "$raft"
       if [ "$1" = all ]; then
         send KILL "$member"

@@ -95,6 +95,14 @@ groups:
           summary: "{{ $labels.instance }} has started {{ $value }} times in half an hour."
           description: Read in its log why it ends. If the log gives no reason, look whether the machine lacks memory.
 
+      # The state machine or the file store is started again alone, while `raft` goes on.
+      - alert: LeekyStateMachineRestartsOften
+        expr: changes(leeky_raft_epochs_total[30m]) > 3 and changes(leeky_raft_boot[30m]) == 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has connected to its state machine at least {{ $value }} times in half an hour."
+          description: Read in the node's log why the state machine ends. If it was killed by signal 9, look whether the machine lacks memory.
+
       # A rolling restart of five nodes takes up to five elections.
       - alert: LeekyLeaderChangesOften
         expr: sum by (cluster) (increase(leeky_raft_elections_won_total[15m])) > 10

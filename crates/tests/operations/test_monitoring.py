@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import shutil
+import signal
 import socket
 from pathlib import Path
 
@@ -288,6 +289,21 @@ def test_a_node_that_starts_again_and_again(cluster):
         cluster.run("start", node)
         phases.append(Phase(2 * MINUTE, cluster.when_well()))
     expect_alarms(phases, "LeekyNodeRestartsOften")
+
+
+def test_a_state_machine_that_starts_again_and_again(cluster):
+    phases = [cluster.up()]
+    pid_file = cluster.folder / f"node-{cluster.follower()}/pids/state-machine"
+
+    def epochs(scrape):
+        return sum(scrape.all("leeky_raft_epochs_total"))
+
+    for _ in range(4):
+        os.kill(int(pid_file.read_text().split()[0]), signal.SIGKILL)
+        cluster.when("its return", lambda it: epochs(it) > epochs(phases[-1].scrape))
+        phases.append(Phase(2 * MINUTE, cluster.when_well()))
+    expect_alarms(phases[:-1])
+    expect_alarms(phases, "LeekyStateMachineRestartsOften")
 
 
 def test_one_leader_after_the_other(cluster):
