@@ -34,7 +34,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// What it means that no connection was made, or that TLS has failed at its beginning.
 const NOT_CONNECTED: &str = ", and the request was not sent. AWS_ENDPOINT_URL must name a node that runs. Write https:// only for a \
-    secure cluster, and then let AWS_CA_BUNDLE name its authority.crt. The cause";
+    secure cluster, and then let AWS_CA_BUNDLE name its authority.crt (behind a proxy: the authority of the proxy). The cause";
 
 /// Where S3 is, and who asks. The variables are those of other clients of S3.
 #[derive(Debug, Clone, Args)]
@@ -73,7 +73,7 @@ impl Options {
         let mut authority = Vec::new();
         if is_secure {
             let file = self.authority.trim_end_matches('\r');
-            let advice = "AWS_CA_BUNDLE must name the file authority.crt of a node";
+            let advice = "AWS_CA_BUNDLE must name the file authority.crt of a node (behind a proxy: the authority of the proxy)";
             ensure!(!file.is_empty(), "{advice}, and is not set");
             authority = std::fs::read(file)
                 .with_context(|| format!("{advice}, and {file:?} cannot be read"))?;
@@ -117,6 +117,8 @@ impl Remote {
         Request::builder()
             .uri(address.trim_end_matches('?'))
             .header("host", self.host())
+            // Otherwise Traefik and Caddy unpack a file that was stored with `Content-Encoding: gzip`.
+            .header("accept-encoding", "identity")
             .method(method)
     }
 
@@ -262,9 +264,9 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
     let xml = read_xml(answer).await;
     let code = element(&xml, "Code");
     let sentence = match (code.as_deref(), element(&xml, "Message")) {
-        (Some(code @ "SignatureDoesNotMatch"), _) => {
-            format!("refused: {code}. Check AWS_SECRET_ACCESS_KEY")
-        }
+        (Some(code @ "SignatureDoesNotMatch"), _) => format!(
+            "refused: {code}. Check AWS_SECRET_ACCESS_KEY, and that no proxy changes the path or the header Host"
+        ),
         (Some(code), Some(message)) if message != code => format!("{message} ({code})"),
         (Some(code), _) => format!("refused: {code}"),
         // A proxy answers so also if the node has done the work.
@@ -338,6 +340,16 @@ mod tests {
         let sent = s3.send_within(SILENCE / 1000, request.body(Body::empty()).unwrap());
         let error = timeout(SILENCE / 4, sent).await.unwrap().unwrap_err();
         assert!(error.to_string().contains("silent"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_proxy_is_told_not_to_unpack_and_may_change_that_header() {
+        let s3 = client_of(&std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let request = s3.request(Method::GET, "photos/cat", "");
+        let request = s3.signed(request.body(Body::empty()).unwrap()).unwrap();
+        assert_eq!(request.headers()["accept-encoding"], "identity");
+        let signature = request.headers()["authorization"].to_str().unwrap();
+        assert!(!signature.contains("accept-encoding"), "{signature}");
     }
 
     #[tokio::test]
