@@ -57,7 +57,8 @@ pub fn no_node(speaker: Option<&Speaker>) -> Status {
     denied(&format!(
         "only a node of this cluster may speak to its nodes, and this is {speaker}. If it is to join, start it again with a token \
          of this cluster (raft-client secure token) as LEEKY_JOIN_TOKEN, or with a copy of secure/authority.pem from another node \
-         at the same place in its data directory"
+         at the same place in its data directory. Do neither if it belongs to another cluster that you need: it could no longer speak \
+         to that one"
     ))
 }
 
