@@ -2,6 +2,7 @@
 # For the scripts that start a cluster to measure it, to show it or to harm it: folders, messages, waiting and clean-up.
 # shellcheck disable=SC2034 # the variables are for the scripts that read this file
 
+unset CDPATH # it makes cd print the folder
 scripts=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(dirname "$scripts")
 bin_dir=${BIN_DIR:-${CARGO_TARGET_DIR:-$root/target}/release}

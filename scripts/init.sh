@@ -15,6 +15,7 @@
 #   NODE_PID_DIR   if set, a file init, member, state-machine, raft in it for each process that runs:
 #                  its pid, and its start time in clock ticks since boot, which tells it from a later owner of the pid
 set -u
+unset CDPATH # it makes cd print the folder
 
 readonly START_AGAIN=75
 readonly TAKEN_OUT=76
