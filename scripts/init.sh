@@ -160,10 +160,8 @@ await_child() {
   done
 }
 
-# Forgets an ended child and says so, as a warning unless the node was asked to stop. `name` is empty if it was a timer.
-note_end() {
-  local level=WARN
-  if [ $terminated = yes ]; then level=INFO; fi
+# Forgets an ended child and says so. `name` is empty if it was a timer.
+note_end() { # [LEVEL]
   name=''
   case $ended in
   "$raft") name=raft raft='' ;;
@@ -179,9 +177,9 @@ note_end() {
   if [ -n "$name" ]; then
     forget "$name"
     if [ "$code" -gt 128 ]; then
-      say "$name was killed by signal $((code - 128))" $level
+      say "$name was killed by signal $((code - 128))" "$@"
     else
-      say "$name ended with exit code $code" $level
+      say "$name ended with exit code $code" "$@"
     fi
   fi
 }
@@ -214,7 +212,7 @@ supervise() {
       say "state-machine started again, pid $state_machine"
       continue
     fi
-    note_end
+    if [ $terminated = yes ]; then note_end; else note_end WARN; fi
     case $name in
     raft | member)
       first_code=$code

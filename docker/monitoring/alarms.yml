@@ -101,7 +101,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has connected to its state machine at least {{ $value }} times in half an hour."
-          description: Read in the node's log why the state machine ends. If it was killed by signal 9, look whether the machine lacks memory.
+          description: >-
+            Read in the node's log why the state machine ends. If it was killed by signal 9, look whether the machine lacks memory.
+            If it has not ended, the node keeps falling behind and restoring snapshots: check its disk and its network.
 
       # A rolling restart of five nodes takes up to five elections.
       - alert: LeekyLeaderChangesOften

@@ -463,6 +463,18 @@ def test_a_damaged_database_is_not_restored(tmp_path):
         copy_state(old, new)
 
 
+def test_a_damaged_row_is_not_restored(tmp_path):
+    machine = OnDisk(Stored, tmp_path)
+    assert kinds_of(machine, b"""["sql","INSERT INTO luck VALUES ('needle')"]""") == [OK]
+    snapshot = bytearray(b"".join(machine.snapshot()))
+    snapshot[snapshot.index(b"needle") - 1] ^= 0x40  # the length of that text
+    with machine.scratch() as file:
+        file.write(snapshot)
+        file.flush()
+        with pytest.raises(ValueError, match="damaged"):
+            machine.read(file)
+
+
 @pytest.mark.parametrize("word", ["NOW", b"now", "now\0x", "subsec", b"SubSecond"])
 def test_no_word_for_the_present_reads_the_clock_of_the_node(word):
     class Fixed(Stored):

@@ -552,10 +552,10 @@ def _connect(path: str | Path) -> sqlite3.Connection:
 
 
 def _is_damaged(database: sqlite3.Connection) -> bool:
-    """Whether the pages of a snapshot's database do not fit together.
+    """Whether a snapshot's database has pages that do not fit together, or a row that cannot be read.
 
-    SQLite checks that first. Its further checks, of values and of full-text indexes, do not count: they may need
-    functions of the program, and they fail for some states that SQLite itself has accepted.
+    SQLite's checks of values and of full-text indexes do not count: they may need functions of the program, and they
+    fail for some states that SQLite itself has accepted. The check ends at its first finding, and pages come first.
     """
     database.execute("PRAGMA ignore_check_constraints = ON")
     try:
@@ -564,7 +564,7 @@ def _is_damaged(database: sqlite3.Connection) -> bool:
         if is_trouble_of_this_node(error):
             raise
         return False
-    return bool(finding.startswith("*** in database"))
+    return bool(finding.startswith(("*** in database", "database disk image is malformed")))
 
 
 def _complete(execute: Callable[[str], Any]) -> None:
