@@ -177,9 +177,9 @@ note_end() { # [LEVEL]
   if [ -n "$name" ]; then
     forget "$name"
     if [ "$code" -gt 128 ]; then
-      say "$name was killed by signal $((code - 128))" "$@"
+      say "$name was killed by signal $((code - 128))" "${1:-}"
     else
-      say "$name ended with exit code $code" "$@"
+      say "$name ended with exit code $code" "${1:-}"
     fi
   fi
 }

@@ -255,7 +255,7 @@ impl Client {
         let mut survivors = Survivors {
             credentials: self.options.credentials.clone(),
             logs,
-            unanswered: unanswered.into_iter().collect(),
+            unanswered,
             source,
             cluster_id,
             // The id of the new cluster.
