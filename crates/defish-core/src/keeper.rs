@@ -648,10 +648,10 @@ impl Keeper {
     /// a copy is here already.
     fn request_if_placed_here(&self, id: u64, part: &Part, needed: u64) -> Option<Take> {
         let holds = |store: &Store| part.holders.contains(&store.id);
-        let due = preferred_stores(id, &self.around.stores)
-            .into_iter()
-            .filter(|store| !self.given_up.contains(&store.id))
-            .filter(|store| holds(store) || self.fits(store, part, needed));
+        let can_hold = |store: &&Store| {
+            !self.given_up.contains(&store.id) && (holds(store) || self.fits(store, part, needed))
+        };
+        let due = preferred_stores(id, self.around.stores.iter().filter(can_hold)).into_iter();
         // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures. And while a repair
         // is stuck, one store after another does.
         let is_any_failing = due.clone().take(COPIES).any(|it| it.failing && !holds(it));
@@ -1117,6 +1117,25 @@ mod tests {
     fn a_spare_copy_takes_the_place_of_a_lost_one_also_on_a_full_disk() {
         let job = keeper_among(3, [500, 500, 150, 500]).job_for_unrecorded(1, spare());
         assert_eq!(job.and_then(|it| it.1).map(|it| it.instead_of), Some(5));
+    }
+
+    #[test]
+    fn the_copy_for_a_store_that_is_gone_or_full_stays_in_its_zone() {
+        let mut keeper = keeper_among(3, [500; 4]);
+        for (store, zone) in keeper.around.stores.iter_mut().zip("abcac".chars()) {
+            store.zone = zone.into();
+        }
+        let takes_all = |keeper: &Keeper, holders: [u64; 3]| {
+            let part = Part {
+                holders: holders.into(),
+                ..Part::default()
+            };
+            (0..100).all(|id| keeper.request_if_placed_here(id, &part, 0).is_some())
+        };
+        assert!(takes_all(&keeper, [1, 2, 5]), "store 5 is gone");
+        keeper.given_up.clear();
+        keeper.around.stores[4].free = 0;
+        assert!(takes_all(&keeper, [1, 2, 4]), "store 5 is full");
     }
 
     #[test]

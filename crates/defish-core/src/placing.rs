@@ -12,8 +12,13 @@ use crate::model::Store;
 
 /// Orders the stores by how much they should hold a part: the nearest on the ring comes first. But the nearest store of every zone
 /// comes before the second of any zone, so that copies go to different zones if possible. Stores that leave are left out.
-pub fn preferred_stores(part: u64, stores: &[Store]) -> Vec<&Store> {
-    let staying = stores.iter().filter(|store| !store.leaving);
+///
+/// Pass only stores that can hold the part. A store that is removed from the result has used up the turn of its zone.
+pub fn preferred_stores<'a>(
+    part: u64,
+    stores: impl IntoIterator<Item = &'a Store>,
+) -> Vec<&'a Store> {
+    let staying = stores.into_iter().filter(|store| !store.leaving);
     let mut by_distance = Vec::from_iter(staying.map(|store| (distance(part, store), store)));
     by_distance.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     let mut counted_in_zone = BTreeMap::<&str, u32>::new();

@@ -220,7 +220,7 @@ impl Replication {
         let stores = node.index.stores().await?;
         // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
         let needed = stores.len().clamp(1, LEAST_COPIES);
-        let mut chosen = preferred_stores(id, &stores);
+        let mut chosen = Vec::from_iter(stores.iter().filter(|it| !it.leaving));
         let listed = chosen.len();
         chosen.retain(|it| it.start >= node.first_start);
         if chosen.len() < needed.min(listed) {
@@ -228,7 +228,9 @@ impl Replication {
             return Err(s3_error!(ServiceUnavailable, "{sentence}"));
         }
         chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
-        chosen.sort_by_key(|it| node.has_failed(it.id));
+        let failed = preferred_stores(id, chosen.extract_if(.., |it| node.has_failed(it.id)));
+        let mut chosen = preferred_stores(id, chosen);
+        chosen.extend(failed);
         if chosen.len() < needed {
             return Err(s3_error!(
                 ServiceUnavailable,
