@@ -119,6 +119,8 @@ struct Attempts {
     maybe_executed: Option<(SocketAddr, CallFailure)>,
     /// The longest pause that a node asked for in this round.
     retry_after: Duration,
+    /// Whether a node has waited long for its state machine, and has given up.
+    is_machine_slow: bool,
 }
 
 impl Client {
@@ -417,6 +419,11 @@ impl Client {
         // The addresses that are still to try. The last one is next.
         let mut to_try = Vec::from_iter(self.known_node());
         let (mut tried, mut has_listed_endpoints, mut redirects) = (Vec::new(), false, 0);
+        let mut time_limit = request.time_limit();
+        // A query begins anew with each attempt. So a slow one needs longer attempts, once all nodes have had a short one.
+        if attempts.is_machine_slow && matches!(request, Request::Query { .. }) {
+            time_limit = time_limit.max(until(deadline) / 2);
+        }
         loop {
             if self.is_too_late_for_attempt(attempts, deadline) {
                 return None;
@@ -438,8 +445,8 @@ impl Client {
             tried.push(address);
             // The time for connecting is shared among the remaining addresses.
             let addresses_left = to_try.len() + 1;
-            let half_time = Instant::now() + until(deadline).min(request.time_limit()) / 2;
-            let attempt = self.attempt(address, request, deadline, addresses_left);
+            let half_time = Instant::now() + until(deadline).min(time_limit) / 2;
+            let attempt = self.attempt(address, request, deadline, addresses_left, time_limit);
             let failure = match attempt.await {
                 Ok(reply) => return Some(Ok(reply)),
                 Err(failure) => {
@@ -458,6 +465,8 @@ impl Client {
             self.last_answered.take_if(|last| *last == address);
             if Instant::now() >= half_time {
                 self.avoid(address);
+                let kind = failure.refusal().map(|it| it.kind);
+                attempts.is_machine_slow |= kind == Some(ErrorKind::StateMachineDown);
             }
             if let CallFailure::Refused(refusal) = failure
                 && refusal.kind == ErrorKind::NotLeader
@@ -575,12 +584,13 @@ impl Client {
         request: &Request,
         deadline: Instant,
         candidates: usize,
+        time_limit: Duration,
     ) -> Result<Reply, CallFailure> {
         let cluster_id = self.cluster_id();
         // `Via::Stream`: entries and queries normally travel on one gRPC stream that all users of the connection share. Large
         // ones get a call of their own.
         let call = |connection, left| exchange(connection, request, cluster_id, left, Via::Stream);
-        let answer = self.call(address, deadline, candidates, request.time_limit(), call);
+        let answer = self.call(address, deadline, candidates, time_limit, call);
         let reply = answer.await?;
         // Fails if the reply comes from another cluster than the earlier replies.
         self.pin_cluster(address, reply.cluster_id())?;

@@ -77,6 +77,24 @@ async fn a_node_that_hangs_leaves_time_for_another() {
     );
 }
 
+#[tokio::test]
+async fn a_slow_query_gets_more_time_when_all_nodes_have_had_a_short_attempt() {
+    let nodes = [Fake::start().await, Fake::start().await];
+    for node in &nodes {
+        node.will(Step::RefuseLate(refusal(
+            ErrorKind::StateMachineDown,
+            "late",
+        )));
+    }
+    let mut client = client(&[&nodes[0], &nodes[1]], 60_000);
+    client.query("report".into(), false).await.unwrap();
+    let queries = nodes
+        .each_ref()
+        .map(|it| it.node.queries.lock().unwrap().clone());
+    assert!(queries.iter().all(|it| it[0].timeout_ms < 2000));
+    assert!(queries.concat().iter().any(|it| it.timeout_ms > 10_000));
+}
+
 /// Each call has time for only one node, as the renewals of a short lock have.
 #[tokio::test]
 async fn the_next_call_does_not_begin_at_nodes_that_hang() {

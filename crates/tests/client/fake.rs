@@ -30,6 +30,8 @@ pub enum Step {
     Say(ResultKind, &'static [u8]),
     /// An error status.
     Refuse(Status),
+    /// The same after more than half of the time that a client gives to an attempt.
+    RefuseLate(Status),
     /// No answer, ever.
     Hang,
     /// An answer with the id of another cluster.
@@ -293,6 +295,10 @@ impl Service {
                 Ok((ResultKind::Ok, Bytes::from_static(b"done"), cluster_id))
             }
             Some(Step::Refuse(status)) => Err(status),
+            Some(Step::RefuseLate(status)) => {
+                tokio::time::sleep(Duration::from_millis(1100)).await;
+                Err(status)
+            }
             Some(Step::Hang) => std::future::pending().await,
         }
     }

@@ -132,6 +132,17 @@ def test_queries_do_not_return_to_a_leader_that_hangs():
     assert [ask.address for ask in cluster.asked] == ["n1:1", "n2:1", "n2:1", "n2:1", "n1:1"]
 
 
+def test_a_slow_query_gets_more_time_when_all_nodes_have_had_a_short_attempt():
+    def answer_after_9_seconds(step):
+        cluster.now += min(step.seconds, 9)
+        return reply("Query", kind=OK) if step.seconds > 9 else refusal("STATE_MACHINE_DOWN")
+
+    cluster = Cluster()
+    cluster.calls, cluster.do = calls.Calls(60, lambda: cluster.now), answer_after_9_seconds
+    cluster.run(cluster.calls.query(b"x"))
+    assert [round(ask.seconds) for ask in cluster.asked] == [2, 2, 2, 27]
+
+
 def test_a_call_with_a_short_timeout_goes_on_to_the_next_node():
     cluster = Cluster(REFUSED)
     cluster.calls = calls.Calls(0.1, lambda: cluster.now)

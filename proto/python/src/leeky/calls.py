@@ -236,8 +236,11 @@ class Calls:
         last_attempt = min(LAST_ATTEMPT_SECONDS, self._seconds / 4)
         heard: dict[str, Failure] = {}
         doubt = ""
-        is_hopeless = True
+        is_hopeless, is_machine_slow = True, False
         while True:
+            # A query begins anew with each attempt. A slow one needs longer ones, once all nodes have had a short one.
+            if is_machine_slow and method == "Query":
+                patience = max(ATTEMPT_SECONDS, (deadline - self._now()) / 2)
             queue = [address for address in (self._leader, self._home) if address][:1]
             tried: set[str] = set()
             has_resolved, redirects, wait = False, 0, 0.0
@@ -280,6 +283,7 @@ class Calls:
                     self._leader = self._home = ""
                 if self._now() - asked_at >= seconds / 2:
                     self._avoid(address)
+                    is_machine_slow |= reply.kind == "STATE_MACHINE_DOWN"
                 is_hopeless = is_hopeless and (reply.is_refused or reply.kind == "DENIED")
                 wait = max(wait, reply.retry_after)
                 if method != "PutEntry" and reply.leaves_doubt:
