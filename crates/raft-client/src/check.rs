@@ -64,8 +64,8 @@ pub async fn run(plan: Plan, mut report: impl FnMut(&Found)) -> Result<(), Clien
         daemon: Rc::new(Daemon {
             cluster_id: rand::random(),
             node_id: rand::random(),
-            // A counter that each handshake with the program increases.
-            epoch: 0.into(),
+            // A counter that each handshake with the program increases. That of a real daemon needs more than 32 bits, too.
+            epoch: (1 << 32).into(),
         }),
         folder,
         // How many data directories were created in `folder` so far.

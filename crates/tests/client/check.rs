@@ -35,6 +35,9 @@ const FAULTS: &[(&str, &str)] = &[
     ("hash table", "the same commands give"),
     ("time zone", "the same commands give"),
     ("timer", "the same commands give"),
+    ("state hash", "the same commands give"),
+    ("short epoch", "each command gets one outcome"),
+    ("time as key", "each command gets one outcome"),
     ("query counts", "a query changes nothing"),
     ("no numbers", "a query changes nothing"),
     ("refuses too late", "a command that is refused"),
@@ -54,6 +57,7 @@ const FAULTS: &[(&str, &str)] = &[
     ("entry by entry", "a batch that a crash"),
     ("SIGTERM", "SIGTERM ends"),
     ("adds snapshot", "a snapshot has the whole state"),
+    ("head in a chunk", "a snapshot has the whole state"),
     ("believes snapshot", "a damaged or old snapshot"),
 ];
 
@@ -68,6 +72,8 @@ struct Adder {
 
 #[derive(Default)]
 struct Memory {
+    /// Of the last new entry.
+    log_time_ms: u64,
     epoch: u64,
     state: State,
 }
@@ -148,6 +154,10 @@ impl Adder {
             }
             let is_new = index > state.applied || self.has("runs again");
             if is_new {
+                if self.has("time as key") && memory.log_time_ms == entry.log_time_ms {
+                    return Err(Status::internal("this key exists already"));
+                }
+                memory.log_time_ms = entry.log_time_ms;
                 let version = match &self.fault[..] {
                     "new rules" => 2,
                     "version of batch" => last_version,
@@ -175,7 +185,10 @@ impl Adder {
         }
         self.save(state);
         Ok(ExecuteReply {
-            epoch: call.epoch,
+            epoch: match self.has("short epoch") {
+                true => u64::from(call.epoch as u32),
+                false => call.epoch,
+            },
             nonce: self.nonce,
             outcomes,
             applied_index: state.applied,
@@ -185,7 +198,11 @@ impl Adder {
             } else {
                 0
             },
-            ..ExecuteReply::default()
+            // Each build has a hash of its own.
+            state_hash: Some(match self.has("state hash") {
+                true => self.nonce,
+                false => state.applied + u64::from(self.has(BEFORE)),
+            }),
         })
     }
 }
@@ -312,19 +329,29 @@ impl StateMachine for Adder {
         let chunk = SnapshotChunk {
             index: state.applied,
             term: state.term,
-            chunk: 0,
+            chunk: 1,
             crc32c: crc32c::crc32c(&data),
             data,
             last: true,
         };
-        Ok(Response::new(tokio_stream::iter(vec![Ok(chunk)])))
+        let head = SnapshotChunk {
+            index: state.applied,
+            term: state.term,
+            ..SnapshotChunk::default()
+        };
+        Ok(Response::new(tokio_stream::iter(vec![Ok(head), Ok(chunk)])))
     }
 
     async fn restore(
         &self,
         call: Request<Streaming<RestoreChunk>>,
     ) -> Result<Response<RestoreReply>, Status> {
-        let chunk = call.into_inner().message().await?.unwrap();
+        let mut chunks = call.into_inner();
+        if self.has("head in a chunk") {
+            chunks.message().await?;
+        }
+        let chunk = chunks.message().await?;
+        let chunk = chunk.ok_or_else(|| Status::data_loss("BAD_SNAPSHOT"))?;
         let state = &mut self.lock().state;
         if chunk.index < state.applied {
             return Err(Status::failed_precondition("AHEAD"));
@@ -379,6 +406,7 @@ async fn the_program_that_is_checked() {
         file,
         nonce: rand::random(),
         memory: Mutex::new(Memory {
+            log_time_ms: 0,
             epoch: 0,
             state: state.unwrap_or_default(),
         }),

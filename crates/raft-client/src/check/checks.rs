@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_disk::SNAPSHOT_CHUNK_BYTES;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -162,7 +163,7 @@ pub const CHECKS: &[Check] = &[
     check!(
         "a snapshot has the whole state as of its index",
         snapshot,
-        "what the snapshot leaves out, or has too much, and what is left of the old state after `Restore`"
+        "what the snapshot leaves out, or has too much, and what is left of the old state after `Restore`. Its bytes come back in other chunks"
     ),
     check!(
         "a damaged or old snapshot is refused, and changes nothing",
@@ -243,8 +244,11 @@ async fn refused(trial: &mut Trial) -> Result<(), End> {
         if refused.contains_key(&index) {
             entry.payload = Some(Payload::Empty(Empty {}));
         }
-        // `run` and `ask_queries` compare each answer with the recorded one, and fail if they differ.
-        machine.run(&[entry], step).await?;
+        let entries = [entry];
+        let mut reply = machine.execute(&entries, 0, step).await?;
+        // This log differs from the first one, and a hash may cover refused commands, too.
+        reply.state_hash = None;
+        trial.log.compare_batch(&entries, reply, step)?;
     }
     machine.ask_queries(step).await
 }
@@ -716,7 +720,8 @@ async fn changed(trial: &mut Trial) -> Result<(), End> {
     };
 
     trial.program = new_program;
-    // Forgets the wake-up times that the old build asked for: the new build may have additional timers.
+    // The new build may have additional timers, and may compute its hash in another way.
+    trial.log.hashes.borrow_mut().clear();
     trial.log.timers.borrow_mut().clear();
     let mut new = trial.new_machine(Environment::Usual).await?;
     let step = "sent the entries of the program as it was to the changed one";
@@ -738,7 +743,7 @@ async fn changed(trial: &mut Trial) -> Result<(), End> {
     Ok(())
 }
 
-/// Asks the state machine under test for a snapshot, and returns the chunks as messages for a later `Restore` call. Checks the
+/// Asks the state machine under test for a snapshot, and returns its bytes as messages for a later `Restore` call. Checks the
 /// index, term, number and checksum of each chunk. After the first chunk it sends more log entries, as the Raft daemon may do.
 /// These entries must not get into the snapshot.
 async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> {
@@ -759,11 +764,10 @@ async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> 
     let answer = with_deadline(machine.client().snapshot(call)).await;
     let stream = machine.expect_answer(answer, &step, "a stream of chunks");
     let mut stream = stream.await?;
-    let mut chunks = Vec::<RestoreChunk>::new();
-    while chunks.last().is_none_or(|chunk| !chunk.last) {
+    let mut bytes = Vec::new();
+    for number in 0.. {
         let chunk = machine.next_message(&mut stream, &step, "chunks, until one has `last`");
         let chunk = chunk.await?;
-        let number = chunks.len() as u64;
         // The chunk is compared as text, because the failure report needs that text anyway.
         let in_words = |index: u64, term: u64, number: u64, crc: u32| {
             format!("a chunk with index {index}, term {term}, number {number}, CRC-32C {crc:08x}")
@@ -773,23 +777,36 @@ async fn take_snapshot(machine: &mut Machine) -> Result<Vec<RestoreChunk>, End> 
         if actual != expected {
             return fault(&step, expected, actual);
         }
-        chunks.push(RestoreChunk {
-            // A placeholder: `Machine::restore` fills in the number of its own connection.
-            epoch: 0,
-            format: format.clone(),
-            index: chunk.index,
-            term: chunk.term,
-            chunk: chunk.chunk,
-            data: chunk.data,
-            crc32c: chunk.crc32c,
-            last: chunk.last,
-        });
+        bytes.extend_from_slice(&chunk.data);
         if number == 0 {
             // If these entries get into the snapshot, that shows later, when a restored process gives other answers.
             machine.apply_next(FEW / 2, &step).await?;
         }
+        if chunk.last {
+            break;
+        }
     }
-    Ok(chunks)
+    Ok(restore_chunks(&format, index, bytes.into()))
+}
+
+/// Cuts a snapshot into chunks as the Raft daemon does, which does not remember where the program had cut it.
+fn restore_chunks(format: &str, index: u64, mut bytes: Bytes) -> Vec<RestoreChunk> {
+    let count = bytes.len().div_ceil(SNAPSHOT_CHUNK_BYTES).max(1);
+    let chunk = |number| {
+        let data = bytes.split_to(SNAPSHOT_CHUNK_BYTES.min(bytes.len()));
+        RestoreChunk {
+            // A placeholder: `Machine::restore` fills in the number of its own connection.
+            epoch: 0,
+            format: format.to_owned(),
+            index,
+            term: term_of(index),
+            chunk: number as u64,
+            crc32c: crc32c::crc32c(&data),
+            data,
+            last: number + 1 == count,
+        }
+    };
+    (0..count).map(chunk).collect()
 }
 
 /// Sends entries until the program says that what it had applied before is on disk; not for ever.

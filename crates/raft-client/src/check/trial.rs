@@ -92,6 +92,8 @@ pub(super) struct Log {
     answers: RefCell<BTreeMap<(u64, usize), Answer>>,
     /// By the applied index: the log time at which the program wants to be called next; 0: never.
     pub timers: RefCell<BTreeMap<u64, u64>>,
+    /// By the applied index: the hash of the state, if the program has given one.
+    pub hashes: RefCell<BTreeMap<u64, u64>>,
     /// The lowest and the highest version that the first program can run.
     pub versions: OnceCell<(u32, u32)>,
 }
@@ -148,17 +150,18 @@ impl Log {
         // The versions of its behaviour that the state machine supports; 1 until it has told us. The log switches from the lowest
         // to the highest at `NEW_VERSION_FROM`, to test an upgrade.
         let (lowest, highest) = *self.versions.get().unwrap_or(&(1, 1));
+        // Both clocks are simulated. The last two entries of a term have the same time, like entries that come together.
+        let steps = index - u64::from(index.is_multiple_of(ENTRIES_PER_TERM));
         Entry {
             index,
             term,
-            // Both clocks are simulated, and advance by a fixed step for each entry.
-            log_time_ms: index * LOG_TIME_STEP_MS,
+            log_time_ms: steps * LOG_TIME_STEP_MS,
             payload: Some(payload),
             version: match index < NEW_VERSION_FROM {
                 true => lowest,
                 false => highest,
             },
-            unix_time_ms: BEGUN_MS + index * LOG_TIME_STEP_MS,
+            unix_time_ms: BEGUN_MS + steps * LOG_TIME_STEP_MS,
         }
     }
 
@@ -180,8 +183,8 @@ impl Log {
     }
 
     /// Checks that the state machine under test is deterministic. The first result of the command at each log index is recorded,
-    /// and every later result for that index, from any process, must be equal. The same holds for the timer in the `reply`: the
-    /// time at which the state machine wants to be called next. `step` describes the test step, for the failure report.
+    /// and every later result for that index, from any process, must be equal. The same holds for the timer and the hash of the
+    /// state in the `reply`. `step` describes the test step, for the failure report.
     pub fn compare_batch(
         &self,
         entries: &[Entry],
@@ -192,13 +195,18 @@ impl Log {
             self.compare(entry, Answer(outcome.kind(), outcome.data), step)?;
         }
         let (applied, timer) = (reply.applied_index, reply.wake_at_log_time_ms);
-        let first = *self.timers.borrow_mut().entry(applied).or_insert(timer);
-        if first == timer {
-            return Ok(());
+        for (name, recorded, value) in [
+            ("wake_at_log_time_ms", &self.timers, Some(timer)),
+            ("state_hash", &self.hashes, reply.state_hash),
+        ] {
+            let Some(value) = value else { continue };
+            let first = *recorded.borrow_mut().entry(applied).or_insert(value);
+            if first != value {
+                let expected = format!("{name} {first} after entry {applied}, as the first time");
+                return fault(step, expected, value.to_string());
+            }
         }
-        let expected =
-            format!("wake_at_log_time_ms {first} after entry {applied}, as the first time");
-        fault(step, expected, timer.to_string())
+        Ok(())
     }
 
     /// Compares a reply with the first one that the query with this `number` got at the same applied index.
