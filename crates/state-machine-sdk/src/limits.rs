@@ -136,7 +136,7 @@ pub const SHUTDOWN_SYNC_WAIT: Duration = Duration::from_secs(5);
 /// The size limits for Execute, which the handshake tells the daemon, and some waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of commands in one Execute. This must be at least the largest entry that the daemon accepts.
+    /// Bytes of commands in one Execute. A larger entry comes alone.
     pub max_batch_bytes: u64,
     /// Entries in one Execute.
     pub max_batch_entries: u32,
@@ -154,6 +154,13 @@ pub struct Limits {
     pub watch_wait: Duration,
     /// How often a watch reports the applied index while there are no events.
     pub watch_mark_interval: Duration,
+}
+
+impl Limits {
+    /// Bytes of an entry that comes alone. The daemon has committed it, so a refusal would stop all nodes for ever.
+    pub(crate) fn max_entry_bytes(&self) -> u64 {
+        self.max_batch_bytes.max(MAX_BATCH_BYTES)
+    }
 }
 
 impl Default for Limits {

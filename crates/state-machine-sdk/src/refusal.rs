@@ -126,8 +126,7 @@ pub enum Refusal {
     /// The author's code panicked. Nothing of the batch was applied.
     #[error(
         "the state machine's code panicked at entry {index}: {message}. Nothing of this batch was \
-         applied. The same entry will do it again until the code is corrected or an operator has \
-         the entry skipped"
+         applied. The same entry will do it again"
     )]
     Panicked {
         /// The entry whose command panicked.

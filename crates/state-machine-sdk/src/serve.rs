@@ -258,7 +258,8 @@ async fn start_server(
     stop: oneshot::Receiver<()>,
 ) -> io::Result<JoinHandle<()>> {
     // The largest message is a batch of log entries or a chunk of a snapshot, plus a margin for the other fields.
-    let batch_bytes = usize::try_from(service.shared.limits.max_batch_bytes).unwrap_or(usize::MAX);
+    let batch_bytes =
+        usize::try_from(service.shared.limits.max_entry_bytes()).unwrap_or(usize::MAX);
     let payload_bytes = batch_bytes.max(SNAPSHOT_CHUNK_BYTES);
     let message_bytes = payload_bytes.saturating_add(MESSAGE_MARGIN_BYTES);
     let calls = StateMachineServer::new(service.clone()).max_decoding_message_size(message_bytes);

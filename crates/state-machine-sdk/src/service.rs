@@ -657,7 +657,11 @@ fn read_batch(call: proto::ExecuteRequest, limits: &Limits) -> Result<Batch, Ref
         let before = entries.last().map(|before| &before.entry);
         entries.push(read_entry(message, before)?);
     }
-    check_limit(bytes_of(&entries), "bytes", limits.max_batch_bytes).map_err(Refusal::TooLarge)?;
+    let bytes_max = match count {
+        1 => limits.max_entry_bytes(),
+        _ => limits.max_batch_bytes,
+    };
+    check_limit(bytes_of(&entries), "bytes", bytes_max).map_err(Refusal::TooLarge)?;
     Ok(Batch {
         epoch: call.epoch,
         results_floor: call.results_floor,

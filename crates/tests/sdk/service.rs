@@ -146,7 +146,7 @@ async fn malformed_calls_are_errors_and_harm_nobody() {
     let large = batch(1, 1, &["1", &"2".repeat(100)]);
     refused(client.execute(large).await, TOO_LARGE);
     // Larger than the largest message.
-    let huge = batch(1, 1, &[&"2".repeat(2 << 20)]);
+    let huge = batch(1, 1, &[&"2".repeat(10 << 20)]);
     assert!(client.execute(huge).await.is_err());
     let far = batch(1, u64::MAX - 1, &["1"]);
     refused(client.execute(far).await, OUT_OF_ORDER);
@@ -357,6 +357,19 @@ async fn lazy_commits_are_synced_a_moment_later_and_at_the_end() {
         Counter(2),
         "stopping in order syncs"
     );
+}
+
+#[tokio::test]
+async fn the_largest_entry_of_a_daemon_is_applied_although_batches_are_small() {
+    let limits = Limits {
+        max_batch_bytes: 100,
+        ..Limits::default()
+    };
+    let (served, mut client) = started(Ledger::default(), limits).await;
+    client.handshake(hello(1)).await.unwrap();
+    let reply = client.execute(batch(1, 1, &[&"0".repeat(8 << 20)])).await;
+    assert_eq!(reply.unwrap().into_inner().applied_index, 1);
+    served.stop().await.unwrap();
 }
 
 #[tokio::test]
