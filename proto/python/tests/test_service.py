@@ -836,6 +836,28 @@ def test_states_are_compared_if_the_program_says_what_belongs_to_them(make):
         two.stop()
 
 
+def test_a_batch_that_comes_again_does_not_wait_for_its_hash_again():
+    daemon = Daemon(Memory(Silent))
+    daemon.shake_hands()
+    entry = {"index": 1, "term": 1, "command": b'["keep", "a"]'}
+    replies = [daemon.call("Execute", epoch=daemon.epoch, entries=[entry]) for _ in range(2)]
+    daemon.stop()
+    assert [reply.HasField("state_hash") for reply in replies] == [True, False]
+
+
+def test_a_query_that_meets_trouble_of_the_node_says_which():
+    class Greedy(Silent):
+        @query
+        def everything(self):
+            raise MemoryError("no room for the answer" + "!" * 100_000)
+
+    daemon = Daemon(Memory(Greedy))
+    daemon.shake_hands()
+    with pytest.raises(grpc.RpcError, match=r"failed for MemoryError.*no room for the answer"):
+        daemon.call("Query", epoch=daemon.epoch, query=b'["everything"]')
+    daemon.stop()
+
+
 def test_a_daemon_may_ping_while_all_is_quiet():
     """Those of older releases do. An ordinary server ends the connection of such a client, here after 5 s."""
     daemon, ended = Daemon(Memory(Counter)), threading.Event()

@@ -155,9 +155,9 @@ class Machine(ABC):
         place = f"entry {entry.index}", entry.index, entry.version
         return self._perform(*place, sentence, call, self.program, self.methods, "command", entry.command)
 
-    def query(self, text: bytes) -> tuple[int, bytes]:
-        """Answer a query."""
-        return self._perform("a query", self.applied, 0, sentence, call, self.program, self.methods, "query", text)
+    def query(self, text: bytes, what: str = "a query") -> tuple[int, bytes]:
+        """Answer a query. Messages call it ``what``."""
+        return self._perform(what, self.applied, 0, sentence, call, self.program, self.methods, "query", text)
 
     # ---- timers ----
 
@@ -205,7 +205,7 @@ class Machine(ABC):
 
     def state_hash(self) -> int | None:
         """A hash of what the query ``state_hash`` answers, by which the nodes compare their states."""
-        kind, said = self.query(b'["state_hash"]')
+        kind, said = self.query(b'["state_hash"]', "the query state_hash")
         return int.from_bytes(hashlib.sha256(said).digest()[:8], "big") if kind == OK else None
 
     def _perform(

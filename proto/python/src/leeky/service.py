@@ -58,6 +58,9 @@ RUN_SECONDS_MAX = 60.0
 #: Entries in a batch. All their results are in memory at once.
 BATCH_ENTRIES_MAX = 64
 
+#: So much of the text of an exception goes to the daemon. gRPC sends it in a header, which must be small.
+ERROR_CHARS_MAX = 300
+
 #: The exit code when this process must not go on; ``init.sh`` starts another.
 FAILED = 70
 
@@ -184,7 +187,8 @@ class Service:
                 new = self._runner.submit(machine.execute, entries[len(known) :], call.results_floor)
                 outcomes += new.result()
                 state_hash = None
-                if "state_hash" in machine.methods.by_name:
+                # A batch comes again if its hash was too slow for the daemon. The next hash would be too slow again.
+                if len(known) < len(entries) and "state_hash" in machine.methods.by_name:
                     state_hash = self._runner.submit(machine.state_hash).result()
                 wake_at = self._wake_at_ms(entries[-1].version) if entries else self._wake_at_ms()
             except OtherAnswer as error:
@@ -224,7 +228,7 @@ class Service:
                 kind, data = self._runner.submit(machine.query, call.query).result()
             except BaseException as error:
                 # A query changes nothing, so this process may go on.
-                refuse(context, _Code.INTERNAL, "PANICKED", f"a query failed for {type(error).__name__}")
+                refuse(context, _Code.INTERNAL, "PANICKED", f"a query failed for {error!r}"[:ERROR_CHARS_MAX])
             return _QueryReply(epoch=self.epoch, nonce=self.nonce, applied_index=machine.applied, kind=kind, data=data)
 
     def Snapshot(self, call: Any, context: Any) -> Iterator[Any]:
@@ -368,8 +372,8 @@ def _end(what: str, error: BaseException, entry: str = "") -> NoReturn:
 def _exit(what: str) -> NoReturn:
     if what.startswith("entry"):
         print(
-            f"leeky: if every node ends at {what}, correct the program, or have it left out for good: "
-            f"raft-client skip {what.split()[1]}",
+            f"leeky: if every node ends at {what}, correct the program. If that entry has never run before, you can "
+            f"have it left out for good: raft-client skip {what.split()[1]}",
             file=sys.stderr,
         )
     sys.stderr.flush()
