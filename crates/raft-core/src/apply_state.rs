@@ -147,7 +147,7 @@ impl ApplyState {
     }
 
     /// Whether the entry at `index` was admitted and sent as a command.
-    fn is_command(&self, index: Index) -> bool {
+    pub fn is_command(&self, index: Index) -> bool {
         self.commands.get(self.offset_of(index)) == Some(&true)
     }
 

@@ -155,6 +155,16 @@ impl BatchFailure {
     }
 }
 
+/// An entry at which the state machine has failed while it was sent alone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FailingEntry {
+    /// 0: there is no such entry.
+    pub index: Index,
+    /// Why an operator must not skip it, for people. `None`: skipping may help.
+    pub why_not_skip: Option<&'static str>,
+    failures_in_a_row: u32,
+}
+
 /// Entries that are to go to the state machine together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -169,6 +179,8 @@ pub struct Batch {
     pub floor: Index,
     /// The first entry is left out, as an operator ordered.
     pub skips: bool,
+    /// The state machine had applied the first entry before, and has lost it in a restart. Call [`Taking::note_replay`].
+    pub is_replay: bool,
 }
 
 /// What the host is to do now.
@@ -220,9 +232,7 @@ pub struct Commits {
     failed_attempts: u32,
     /// Entries that are sent alone, because a batch with them has failed.
     sent_singly: Doubted,
-    /// The entry at which the state machine failed while it was sent alone, and how often in a row. (0, 0): there is no
-    /// such entry.
-    failing_entry: (Index, u32),
+    failing_entry: FailingEntry,
     /// See [`Commits::beyond_log`].
     beyond_log: Position,
     /// The state is wrong, and so are the outcomes that the apply state has recorded up to here (rule: deviating state).
@@ -276,7 +286,7 @@ impl Commits {
             stage: Stage::Closed { until: Time(0) }, // The first connection may be opened at once.
             failed_attempts: 0,
             sent_singly: Doubted::default(), // Entries of a failed batch, which are retried one by one.
-            failing_entry: (0, 0), // (index, failures in a row) of an entry at which the state machine fails.
+            failing_entry: FailingEntry::default(),
             beyond_log: Position::ZERO, // Set if the state machine has applied more than the log holds.
             diverged_up_to: None, // Set if the state is found to differ from that of the majority.
             last_divergence: (Time(0), 0), // (when, how often in a row) the state was found to differ.
@@ -535,8 +545,8 @@ impl Commits {
         if let Stage::Hello(mut epoch) = std::mem::replace(&mut self.stage, Stage::WaitingForHost) {
             self.diverged_up_to = None;
             epoch.hello.applied = position;
-            if self.failing_entry.0 <= position.index {
-                self.failing_entry = (0, 0);
+            if self.failing_entry.index <= position.index {
+                self.failing_entry = FailingEntry::default();
             }
             self.stage = Stage::Ready(epoch);
         }
@@ -686,6 +696,7 @@ impl Commits {
             // A snapshot covers the entries up to here, so the state machine may forget their outcomes.
             floor: self.apply_state.base(),
             skips,
+            is_replay: from <= self.apply_state.recorded,
         })
     }
 
@@ -748,10 +759,8 @@ impl Commits {
         // turn for its other work between two batches.
         epoch.committed = 0;
         self.failed_attempts = 0; // Resets the backoff for reconnecting.
-        // If the state machine had failed at some entry and is now past it, clear that record of (index, failures).
-        let (failed_index, _) = self.failing_entry;
-        if failed_index < epoch.next_index {
-            self.failing_entry = (0, 0);
+        if self.failing_entry.index < epoch.next_index {
+            self.failing_entry = FailingEntry::default();
         }
     }
 
@@ -771,9 +780,15 @@ impl Commits {
         if failure.over_the_entries {
             self.sent_singly.failed(first, last);
             if first == last {
-                let (last_failed_index, times) = self.failing_entry;
-                let times = if last_failed_index == first { times } else { 0 };
-                self.failing_entry = (first, times.saturating_add(1));
+                let earlier_failures = match self.failing_entry.index == first {
+                    true => self.failing_entry.failures_in_a_row,
+                    false => 0,
+                };
+                self.failing_entry = FailingEntry {
+                    index: first,
+                    why_not_skip: self.why_not_skip(epoch, first),
+                    failures_in_a_row: earlier_failures.saturating_add(1),
+                };
             }
         }
         let sentence = format!("{} (entries {first} to {last})", failure.reason);
@@ -783,10 +798,19 @@ impl Commits {
         });
     }
 
+    /// See [`FailingEntry::why_not_skip`]. A skipped entry is still sent to the state machine, but without its command.
+    fn why_not_skip(&self, epoch: &Epoch, index: Index) -> Option<&'static str> {
+        if !self.apply_state.is_command(index) {
+            return Some("it has no command, so something else fails, such as a timer");
+        }
+        // Nodes that restart would drop this command, and the others would keep it.
+        let has_run = index <= self.apply_state.recorded.max(epoch.applied);
+        has_run.then_some("its command has run before, and a client may have its result")
+    }
+
     /// The entry at which the state machine fails each time (rule: skipped entry).
-    pub fn poison(&self) -> Option<Index> {
-        let (index, attempts) = self.failing_entry;
-        (attempts >= POISON_ATTEMPTS).then_some(index)
+    pub fn poison(&self) -> Option<FailingEntry> {
+        Some(self.failing_entry).filter(|it| it.failures_in_a_row >= POISON_ATTEMPTS)
     }
 
     // ---- snapshots and sessions ----

@@ -31,6 +31,7 @@ use raft_core::{
     Position, RoleName, SessionTable, Term, Version, Versions,
 };
 use raft_disk::recovery::Recovery;
+use raft_node::commits::FailingEntry;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use wire::listen::Port;
@@ -175,8 +176,8 @@ pub struct MachineView {
     pub takes_snapshots: bool,
     /// If its state ends beyond this node's log, and is not used for that reason: where it ends.
     pub beyond_log: Position,
-    /// The entry at which it fails; 0: there is none.
-    pub poison: Index,
+    /// The entry at which it fails each time.
+    pub poison: Option<FailingEntry>,
     /// Why it does not answer clients (rule: deviating state).
     pub quarantine: Option<String>,
     /// The highest entry as of which its state was found to be wrong.

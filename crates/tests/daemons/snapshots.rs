@@ -215,7 +215,8 @@ impl StateMachine for Counter {
         self.total += i64::try_from(command.len()).unwrap();
         Outcome::ok(self.total.to_string())
     }
-    fn query(&self, _: &[u8]) -> Outcome {
+    fn query(&self, query: &[u8]) -> Outcome {
+        assert!(query != b"POISON", "a poison query");
         Outcome::ok(self.total.to_string())
     }
     fn snapshot_formats(&self) -> &'static [&'static str] {
@@ -360,6 +361,49 @@ fn a_state_machine_in_memory_is_restored_from_the_snapshot() {
     );
 }
 
+/// Waits for an alarm with these words, and returns the entry that it names.
+fn failing_entry(cluster: &Cluster, words: &str) -> u64 {
+    cluster.eventually(words, SOON, |cluster| {
+        let alarms = cluster.status(1)?.alarms;
+        let alarm = alarms.iter().find(|alarm| alarm.contains(words))?;
+        let (_, rest) = alarm.split_once("fails at entry ")?;
+        rest.split_once(',')?.0.parse().ok()
+    })
+}
+
+fn skip(cluster: &Cluster, index: u64) -> Result<tonic::Response<pb::SkipReply>, tonic::Status> {
+    let request = pb::SkipRequest {
+        index,
+        cluster_id: cluster.cluster_id(),
+        timeout_ms: 20_000,
+        ..pb::SkipRequest::default()
+    };
+    cluster.block_on(cluster.client(1).skip(request))
+}
+
+#[test]
+fn an_acknowledged_entry_is_not_skipped_when_a_changed_program_fails_at_it() {
+    let fragile = Arc::new(AtomicBool::new(false));
+    let (cluster, machine) = with_counter(&fragile);
+    cluster.put(1, "POISON").unwrap();
+    fragile.store(true, Ordering::Release);
+    machine.end_life();
+    let index = failing_entry(&cluster, "cannot be skipped");
+    let refusal = skip(&cluster, index).unwrap_err();
+    assert!(refusal.message().contains("has run before"), "{refusal}");
+    fragile.store(false, Ordering::Release);
+    cluster.eventually("it answers", SOON, |it| it.query(1, "", false).ok());
+    assert_eq!(total(&cluster), 6);
+}
+
+#[test]
+fn a_client_hears_that_its_query_has_panicked() {
+    let (cluster, _machine) = with_counter(&Arc::default());
+    cluster.put(1, "abc").unwrap();
+    let error = cluster.query(1, "POISON", false).unwrap_err();
+    assert!(error.message().contains("a poison query"), "{error}");
+}
+
 #[test]
 fn a_poison_entry_stops_the_state_machine_until_an_operator_skips_it() {
     let fragile = Arc::new(AtomicBool::new(true));
@@ -374,27 +418,9 @@ fn a_poison_entry_stops_the_state_machine_until_an_operator_skips_it() {
             };
             cluster.block_on(cluster.client(1).put_entry(request))
         });
-        let alarm = cluster.eventually("an alarm names the entry", SOON, |cluster| {
-            let alarms = cluster.status(1)?.alarms;
-            alarms
-                .into_iter()
-                .find(|alarm| alarm.contains("raft-client skip"))
-        });
-        let index: u64 = alarm
-            .split_once("fails at entry ")
-            .and_then(|(_, rest)| rest.split_once(','))
-            .and_then(|(index, _)| index.parse().ok())
-            .unwrap();
+        let index = failing_entry(&cluster, "raft-client skip");
         assert!(machine.lives.load(Ordering::Acquire) > 2);
-        let skip = |index| {
-            let request = pb::SkipRequest {
-                index,
-                cluster_id: cluster.cluster_id(),
-                timeout_ms: 20_000,
-                ..pb::SkipRequest::default()
-            };
-            cluster.block_on(cluster.client(1).skip(request))
-        };
+        let skip = |index| skip(&cluster, index);
         // Nothing else can be skipped: neither what is applied, nor what is sound.
         assert!(skip(index - 1).is_err());
         assert!(skip(index + 1000).is_err());

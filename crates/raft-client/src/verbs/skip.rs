@@ -17,8 +17,12 @@ alarm in `raft-client status` names the index of such an entry.
 Starting the state machine again does not help, and a node must not leave the entry out on its own,
 or the nodes would differ. `skip` puts an order into the log that all of them follow: the entry at
 that index is not run. Its effect never happens, on any node, and whoever wrote it is told that it
-was refused. If a state machine can be mended instead, the entry need not be lost. An entry that
-has been run already stays as it is, whatever the order says.
+was refused. If a state machine can be mended instead, the entry need not be lost.
+
+Read the log of the program first. If a timer fails, or the change to a new version, `skip` loses
+a command and does not help. If a changed program fails at an old entry, start the old program
+again: to skip that entry would lose an acknowledged write. The leader refuses that only if its
+own state machine has run the entry, and it may forget that in a restart.
 
 Example:
   raft-client skip 4711")]

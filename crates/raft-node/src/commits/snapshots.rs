@@ -45,6 +45,10 @@ pub struct Taking {
     under_way: bool,
     /// A full log is no reason for a snapshot before this time.
     full_not_before: Time,
+    /// The last attempt has failed, and its pause was not begun anew yet.
+    has_failed: bool,
+    /// See [`Taking::note_replay`].
+    restarts_pause: bool,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
     /// Somebody waits for a snapshot that covers this entry.
@@ -63,6 +67,8 @@ impl Taking {
             due_entries: entries,
             under_way: false,
             full_not_before: Time(0),
+            has_failed: false,
+            restarts_pause: false,
             not_before: Time(0),
             requested_index: 0,
         }
@@ -71,6 +77,9 @@ impl Taking {
     /// Whether to take a snapshot now. `applied` is the last applied entry. After the answer "yes" the snapshot
     /// counts as under way, until [`Taking::taken`] or [`Taking::not_taken`] is called.
     pub fn begin(&mut self, now: Time, applied: Index, log: &impl Log, room: LogRoom) -> bool {
+        if std::mem::take(&mut self.restarts_pause) {
+            self.not_before = now + SNAPSHOT_BACKOFF;
+        }
         let begins = !self.under_way && self.is_due(now, applied, log, room);
         self.under_way |= begins;
         begins
@@ -127,6 +136,7 @@ impl Taking {
     /// The snapshot is complete.
     pub fn taken(&mut self, now: Time) {
         self.under_way = false;
+        self.has_failed = false;
         self.full_not_before = now + FULL_LOG_PAUSE;
     }
 
@@ -139,8 +149,16 @@ impl Taking {
     /// that waited for it must ask again. Otherwise this node would try again after every batch.
     pub fn not_taken(&mut self, now: Time) {
         self.under_way = false;
+        self.has_failed = true;
         self.not_before = now + SNAPSHOT_BACKOFF;
         self.requested_index = 0;
+    }
+
+    /// A state machine that has restarted gets old entries again. If its last snapshot has failed, the pause begins anew when it has
+    /// caught up. Otherwise a program that crashes in each snapshot, and needs long to catch up, would never serve. This happens once
+    /// for each failure, so that a program that restarts often still gets snapshots.
+    pub fn note_replay(&mut self) {
+        self.restarts_pause |= std::mem::take(&mut self.has_failed);
     }
 }
 

@@ -225,7 +225,7 @@ fn an_entry_that_fails_alone_three_times_is_poison_until_it_is_skipped() {
         }
     }
     assert_eq!(tried, [(1, 10), (3, 3), (3, 3), (3, 3)]);
-    assert_eq!(commits.poison(), Some(3));
+    assert_eq!(commits.poison().unwrap().index, 3);
     // An order that is not committed may still give way.
     here.skipped = Some((3, 15));
     commits.committed(14);
@@ -238,6 +238,68 @@ fn an_entry_that_fails_alone_three_times_is_poison_until_it_is_skipped() {
     assert_eq!(skipped[0].command, None);
     commits.applied(3, [done()], |_, _, _| {});
     assert_eq!(commits.poison(), None);
+}
+
+/// Ends the epoch, and begins one with a state machine that has applied the entries up to `applied`.
+fn restart(commits: &mut Commits, here: &Here, applied: Index) {
+    commits.stage = Stage::Closed { until: Time(0) };
+    if let Next::Compare(_) = hello(commits, Time(0), here, at(applied)) {
+        commits.compared(Some(2));
+        assert_eq!(commits.next(Time(0), here), Next::Begin(applied));
+    }
+}
+
+#[test]
+fn only_a_command_that_has_never_run_may_be_skipped() {
+    let here = log(1, 1);
+    let why_not_skip = |commits: &mut Commits, applied| {
+        restart(commits, &here, applied);
+        die_over(commits, (1, 1));
+        commits.failing_entry.why_not_skip
+    };
+    let mut commits = begun(&here);
+    assert_eq!(why_not_skip(&mut commits, 0), None);
+    // The state machine has stored the entry, and fails before it answers.
+    let why = why_not_skip(&mut commits, 1).unwrap();
+    assert!(why.contains("has run before"), "{why}");
+    commits.apply_state.skip(1);
+    let why = why_not_skip(&mut commits, 0).unwrap();
+    assert!(why.contains("no command"), "{why}");
+    // The state machine has answered the entry, and fails when it builds its state again.
+    let mut commits = begun(&here);
+    apply(&mut commits, (1, 1));
+    let why = why_not_skip(&mut commits, 0).unwrap();
+    assert!(why.contains("has run before"), "{why}");
+}
+
+#[test]
+fn only_entries_that_were_answered_before_are_a_replay() {
+    let here = log(1, 20);
+    for (applied, is_replay) in [(9, true), (10, false)] {
+        let mut commits = begun(&here);
+        apply(&mut commits, (1, 10));
+        restart(&mut commits, &here, applied);
+        batch(&mut commits, Time(0), &here, 20);
+        let next = commits.next(Time(0), &here);
+        assert!(matches!(next, Next::Execute(it) if it.is_replay == is_replay));
+    }
+}
+
+#[test]
+fn the_pause_after_a_failed_snapshot_begins_when_the_state_is_built_again() {
+    let (here, room) = (log(1, 100), LogRoom::UNLIMITED);
+    let mut taking = Taking::new(5_000, 20);
+    taking.not_taken(Time(0));
+    let caught_up = Time(0) + SNAPSHOT_BACKOFF * 3;
+    taking.note_replay();
+    assert!(!taking.begin(caught_up, 100, &here, room));
+    let later = caught_up + SNAPSHOT_BACKOFF;
+    taking.note_replay();
+    assert!(taking.begin(later, 100, &here, room), "only once");
+    taking.not_taken(Time(0));
+    taking.taken(later);
+    taking.note_replay();
+    assert!(taking.begin(later, 100, &here, room), "not after a success");
 }
 
 #[test]
@@ -403,7 +465,8 @@ fn a_state_that_went_astray_is_replaced_before_anything_else() {
 fn a_snapshot_that_passes_a_poison_entry_ends_it() {
     let mut here = log(1, 20);
     let mut commits = begun(&here);
-    commits.failing_entry = (3, POISON_ATTEMPTS);
+    commits.failing_entry.index = 3;
+    commits.failing_entry.failures_in_a_row = POISON_ATTEMPTS;
     commits.over(Over::Unreachable("it has died".to_owned()));
     assert!(matches!(commits.next(Time(0), &here), Next::Close(_)));
     (here.first, here.covered) = (10, 9);

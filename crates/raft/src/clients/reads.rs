@@ -24,6 +24,9 @@ use crate::state_machine::connection::machine_in_use;
 /// The pause before a query is repeated.
 const QUERY_RETRY: Duration = Duration::from_millis(20);
 
+/// So much of the state machine's last error goes to the client. gRPC sends it in a header, which must be small.
+const ERROR_CHARS_MAX: usize = 300;
+
 pub struct Reads {
     shared: Arc<DaemonState>,
     permits: Semaphore,
@@ -54,6 +57,7 @@ impl Reads {
             true => 0,
             false => self.read_index(deadline).await?,
         };
+        let mut last_error = None;
         loop {
             let asked = match self.wait_until_applied(index, deadline).await? {
                 Some(_) if request.only_wait => Ok(pb::QueryReply {
@@ -65,7 +69,7 @@ impl Reads {
                     let asked = queries.ask(request.query.clone(), index);
                     timeout_at(deadline, asked)
                         .await
-                        .map_err(|_| machine_timeout())?
+                        .map_err(|_| machine_timeout(last_error.as_deref()))?
                 }
                 None => Err(Status::unavailable("the epoch is over")),
             };
@@ -80,13 +84,15 @@ impl Reads {
                 Err(status) if status.code() == Code::InvalidArgument => {
                     return Err((ErrorKind::Invalid, net::status_line(&status)));
                 }
+                // Also after a panic: that may have come from another query in the same call.
                 Err(status) => {
-                    tracing::debug!("a query is asked again: {}", net::status_line(&status));
+                    let error = last_error.insert(net::status_line(&status));
+                    tracing::debug!("a query is asked again: {error}");
                 }
             }
             // No usable reply. Pause and retry, if there is time for that.
             if Instant::now() + QUERY_RETRY >= deadline {
-                return Err(machine_timeout());
+                return Err(machine_timeout(last_error.as_deref()));
             }
             tokio::time::sleep(QUERY_RETRY).await;
         }
@@ -165,7 +171,10 @@ impl Reads {
     }
 }
 
-fn machine_timeout() -> CallError {
-    let sentence = "the state machine did not answer in time";
-    (ErrorKind::StateMachineDown, sentence.to_owned())
+fn machine_timeout(last_error: Option<&str>) -> CallError {
+    let mut sentence = "the state machine did not answer in time".to_owned();
+    if let Some(error) = last_error {
+        sentence += &format!("; its last error: {error:.ERROR_CHARS_MAX$}");
+    }
+    (ErrorKind::StateMachineDown, sentence)
 }

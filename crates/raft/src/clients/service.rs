@@ -276,12 +276,17 @@ impl ClientService {
     /// entry. Only the entry on which this node's state machine keeps failing may be skipped. Runs on the leader, or on the node that
     /// rebuilds a cluster after the loss of its majority.
     async fn skip_here(&self, index: Index, deadline: Instant) -> Reply<pb::SkipReply> {
-        // 0: the state machine fails on no entry.
-        let failing_index = self.shared.machine.borrow().poison;
-        if failing_index == 0 {
+        let Some(poison) = self.shared.machine.borrow().poison else {
             let sentence = "the leader's state machine fails at no entry: there is nothing to skip. If it has just \
                             started, it may not have reached the entry yet: try again when raft-client status shows its alarm";
             return self.refuse(ErrorKind::Invalid, sentence);
+        };
+        let failing_index = poison.index;
+        if let Some(why) = poison.why_not_skip {
+            let sentence = format!(
+                "the state machine fails at entry {failing_index}, which cannot be skipped: {why}. Correct the program"
+            );
+            return self.refuse(ErrorKind::Invalid, &sentence);
         }
         if failing_index != index {
             let sentence = format!(

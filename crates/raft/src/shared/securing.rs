@@ -124,7 +124,7 @@ impl DaemonState {
         let unready = self.members_without_tls();
         Some(match unready.is_empty() {
             true => "the cluster becomes secure: all nodes speak TLS, and plain text still counts. When all clients on other \
-                     machines have credentials, end it: raft-client secure close"
+                     machines have credentials, and all clients of S3 use https://, end it: raft-client secure close"
                 .to_owned(),
             false => format!(
                 "the cluster becomes secure, and waits until these nodes run, with programs of the present version: {}",

@@ -12,7 +12,7 @@ use raft_core::{
     ClusterId, Entry, FIRST_VERSION, Index, Position, Raft, SessionTable, Time, Versions,
 };
 use raft_disk::KEEP_FILES;
-use raft_node::commits::{Batch, Commits, Hello, Next, Over};
+use raft_node::commits::{Batch, Commits, FailingEntry, Hello, Next, Over};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -383,7 +383,7 @@ impl Apply {
 
     /// Reads the committed entries of `batch`, sends them to the state machine, and handles the reply. Failures are reported to
     /// `self.commits`, which chooses the next step. If the state machine keeps failing at the same entry (a "poison" entry), an alarm
-    /// names the entry, and says how to skip it.
+    /// names the entry, and says what to do.
     async fn execute(&mut self, batch: &Batch) {
         let Some(entries) = self.entries(batch).await else {
             // The entries cannot be read now. `commits` retries later, or ends the connection if the log no longer has them.
@@ -393,6 +393,9 @@ impl Apply {
             return;
         };
         let from = batch.from;
+        if batch.is_replay {
+            self.snapshots.note_replay();
+        }
         // An operator has ordered to skip the first entry of this batch. That is only logged here.
         if batch.skips {
             say!(
@@ -410,6 +413,7 @@ impl Apply {
         let metrics = &self.shared.metrics;
         metrics.digest_commits_batch.observe(count as f64);
         let last = to_send.last().map_or(0, |entry| entry.index);
+        let last_time_ms = to_send.last().map_or(0, |entry| entry.log_time_ms);
         // Latency metrics: these entries have finished waiting for the state machine.
         metrics.stages.passed(Stage::Queue, last);
         say!(debug, "DIGESTCOMMITS", "{count} entries from {from}");
@@ -418,15 +422,12 @@ impl Apply {
             Ok(reply) => self.applied(reply).await,
             Err(failure) => {
                 self.commits.failed(&failure);
-                if let Some(index) = self.commits.poison() {
-                    let sentence = format!(
-                        "the state machine fails at entry {index}, and nothing behind it is applied: {}. \
-                         Correct the program, or have the entry left out for good with `raft-client skip \
-                         {index}`",
-                        failure.reason
-                    );
+                if let Some(poison) = self.commits.poison().filter(|it| it.index == last) {
+                    let timer_ms = self.shared.machine.borrow().timer_ms;
+                    let is_timer_due = (1..=last_time_ms).contains(&timer_ms);
+                    let sentence = poison_alarm(poison, &failure.reason, is_timer_due);
+                    self.set_poison(Some(poison));
                     self.shared.alarm(POISON_ALARM, Some(sentence));
-                    self.set_poison(index);
                 }
             }
         }
@@ -553,15 +554,15 @@ impl Apply {
 
     /// Ends the alarm about an entry at which the state machine kept failing, if that is now applied, skipped, or in a snapshot.
     fn clear_poison_if_passed(&self) {
-        if self.shared.machine.borrow().poison != 0 && self.commits.poison().is_none() {
-            self.set_poison(0);
+        if self.shared.machine.borrow().poison.is_some() && self.commits.poison().is_none() {
+            self.set_poison(None);
             self.shared.alarm(POISON_ALARM, None);
         }
     }
 
-    fn set_poison(&self, index: Index) {
+    fn set_poison(&self, poison: Option<FailingEntry>) {
         let machine = &self.shared.machine;
-        machine.send_modify(|machine| machine.poison = index);
+        machine.send_modify(|machine| machine.poison = poison);
     }
 
     // ---- snapshots ----
@@ -618,6 +619,23 @@ impl Apply {
             rest,
         })
     }
+}
+
+/// The alarm about an entry at which the state machine keeps failing. `reason` is its last error.
+fn poison_alarm(poison: FailingEntry, reason: &str, is_timer_due: bool) -> String {
+    let index = poison.index;
+    let skip = format!("have the entry left out for good with `raft-client skip {index}`");
+    let advice = match poison.why_not_skip {
+        Some(why) => format!("Correct the program. The entry cannot be skipped: {why}"),
+        None if is_timer_due => format!(
+            "Correct the program. A timer runs before this entry. If the program's log shows that the command fails, and not \
+             the timer, you can also {skip}"
+        ),
+        None => format!("Correct the program, or {skip}"),
+    };
+    format!(
+        "the state machine fails at entry {index}, and nothing behind it is applied: {reason}. {advice}"
+    )
 }
 
 /// Resolves when the connection has ended.

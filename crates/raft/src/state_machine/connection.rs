@@ -108,10 +108,11 @@ pub async fn open(
     };
     let hello = tokio::time::timeout(HANDSHAKE_DEADLINE, client.handshake(request))
         .await
-        .map_err(|_| Over::Unreachable("it did not answer the handshake in time".to_owned()))?
+        .map_err(|_| may_hang("it did not answer the handshake in time"))?
         .map_err(|status| match status.code() {
             // The state machine has answered, and refuses this node.
             tonic::Code::FailedPrecondition => Over::Unusable(status.message().to_owned()),
+            _ if reason_of(&status) == Some("BUSY") => may_hang(status.message()),
             _ => Over::Unreachable(net::status_line(&status)),
         })?
         .into_inner();
@@ -129,6 +130,13 @@ pub async fn open(
         // The stream for batches of entries is opened with the first batch.
         batches: None,
     })
+}
+
+/// The state machine runs, but has no time for a handshake.
+fn may_hang(reason: &str) -> Over {
+    Over::Unreachable(format!(
+        "{reason}. If this lasts, its disk or its code may hang: check the disk, or kill only its process, so that it starts again"
+    ))
 }
 
 /// Watchdog for a connection to the state machine. Sends a gRPC health check every `interval`. Returns if a check gets no answer

@@ -255,10 +255,17 @@ impl Snapshots {
             .send_replace(Some(reason.to_owned()));
     }
 
+    /// See [`Taking::note_replay`].
+    pub fn note_replay(&self) {
+        locked(&self.state.schedule).note_replay();
+    }
+
     /// Removes unused files for as long as the daemon runs. That cannot wait for the next snapshot, which may need their room.
     pub async fn clean_up(self) {
         loop {
             tokio::time::sleep(SNAPSHOT_CLEANUP_INTERVAL).await;
+            // A pause that `note_replay` has made longer may be over.
+            self.state.wake_applier.notify_one();
             self.remove_older().await;
             self.remove_useless_download().await;
         }

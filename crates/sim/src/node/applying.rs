@@ -181,7 +181,12 @@ impl Process {
             }
             // No batch is under way, so a snapshot is possible.
             Next::Settled(applied) => self.snapshot_if_due(env, applied),
-            Next::Execute(batch) => self.send_batch(env, &batch),
+            Next::Execute(batch) => {
+                if batch.is_replay {
+                    self.applying.taking.note_replay();
+                }
+                self.send_batch(env, &batch);
+            }
             Next::Close(over) => {
                 env.trace(|| format!("no epoch of the state machine: {over:?}"));
                 self.applying.epoch = None;
