@@ -10,7 +10,8 @@ use client_library::names::{display_name, short_id};
 
 /// Takes a node out of the cluster; exit code 1 when it is needed as a voter
 ///
-/// The node stays out of the cluster. To bring it back as a new node, remove the file that its status names.
+/// The node stays out of the cluster. To bring it back as a new node, remove the file that its status names. A node that was
+/// being removed already can join again when it starts.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

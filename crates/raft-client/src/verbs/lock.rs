@@ -52,8 +52,9 @@ const ONCE_IN_MAX: Duration = Duration::from_secs(36_500 * 86_400);
 #[command(after_help = "\
 The lock is a key of the key-value store: GET shows who holds it, and DELETE breaks it. It is renewed while the command
 runs. If that fails for too long, or the lock is lost, the command and its process group get SIGTERM. What is left of
-them when a quarter of --ttl has passed gets SIGKILL. So does all that the command leaves running when it ends, also
-in another group or session.
+them when a quarter of --ttl has passed gets SIGKILL. So does all that the command leaves running when it ends, on Linux
+also in another group or session. Processes of another user cannot be killed: put sudo before raft-client, and not
+before the command.
 
 The command runs in a process group of its own, so it cannot read from a terminal, and Ctrl-Z does nothing. Do not stop
 raft-client alone with kill -STOP: the command would go on without the lock.
@@ -80,7 +81,8 @@ pub struct Lock {
     #[arg(long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
 
-    /// If the command runs now, or has succeeded within this time, on any machine: do nothing, and succeed
+    /// If the command runs now, or has succeeded within this time, on any machine: do nothing, and succeed. Only time in which the
+    /// cluster has a leader counts
     #[arg(long, value_name = "TIME", conflicts_with = "wait",
           value_parser = |text: &str| duration_up_to(ONCE_IN_MAX, text))]
     once_in: Option<Duration>,

@@ -64,7 +64,7 @@ For a new cluster:
 For a cluster that runs already and is not secure:
 1. raft-client secure init --data DIR, on the machine of one node, as its user. All nodes and clients go on.
 2. Wait until `raft-client status` says that all nodes speak TLS. It names those that it waits for.
-3. Give credentials to the clients on other machines.
+3. Give credentials to the clients on other machines. Move all clients of S3 to https://.
 4. raft-client secure close, on the machine of a node. It first lists who still speaks plain text.
 
 Clients on the machine of a node need nothing. For others, see `raft-client credentials create --help`.
@@ -90,7 +90,9 @@ struct Init {
 This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no
 certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine.
 A node knows only the calls since its start and since `secure init`: so first let all nodes run for an hour.
-When plain text ends, the file store (defish) restarts on all nodes, and does not answer for a few seconds.
+
+Clients of the file store (defish) are not listed: move them all to https:// first. When plain text ends, it restarts on
+all nodes, and does not answer for a few seconds. Then it refuses http://, also from its own machine.
 
 Example:
   raft-client secure close")]
@@ -162,8 +164,13 @@ A node that was stolen, or that you have taken out for good, still has the key. 
 
 Nodes and clients go on. Mostly after half a minute, the old key is good for nothing. Members that are away get the
 new one when they return. A node that has left, or was removed because it was away for too long, needs a join token
-to come back. If the node has ever voted, this is not enough: its disk has the key of the whole cluster. Then
-stop all nodes, and make a new one: raft-client secure init --data DIR, with an empty DIR.
+to come back.
+
+This is not enough if the node has run the file store, or has had secure/authority.pem: because it has ever voted,
+or because you put that file there. Then:
+1. Stop all nodes, and run raft-client secure init --data DIR, with an empty DIR. Start no node on DIR.
+2. Copy DIR/secure/authority.pem to the same place in each data directory, and start the nodes.
+3. Give new credentials to all clients. In a file store, also replace all keys of `defish keys list`.
 
 Example:
   raft-client secure new-gossip-key")]

@@ -12,6 +12,7 @@ use crate::ClientError;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 A PUT of the same key takes the end away. Words are taken as PUT takes them.
+Only time in which the cluster has a leader counts.
 
 Examples:
   raft-client SETEX oven 30m preheated

@@ -43,6 +43,9 @@ is checked as a whole before it gets its name; while it grows it is called FILE.
 is cut begins again, at another node if there is one. All of it has to be done within --timeout: give
 a large state more than the 5 seconds.
 
+Of a file store, the snapshot has the names and the keys, but no bytes of files larger than 1 KiB.
+Back those up with a client of S3.
+
 Without a majority nobody can say what was acknowledged. --stale saves what one node has, and says as
 of which entry: acknowledged writes may be missing from it.
 
@@ -86,7 +89,8 @@ them instead, and nothing is lost.
 
 What comes back is the state, as the beginning of a new cluster: it has another cluster_id, and nobody
 is in it but the node that restores. What was written behind the snapshot is gone. All sessions have
-expired. Nothing of the old cluster may be started beside it.
+expired. Nothing of the old cluster may be started beside it. Credentials, join tokens and keys of the
+file store that were revoked after the snapshot are valid again: revoke them again.
 
 1. raft-client snapshot restore FILE --data DIR, for the node that is the first of Introducers (or
    has FoundAlone). DIR is its DataDir, and must hold nothing of any node. Its processes must be
