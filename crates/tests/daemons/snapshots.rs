@@ -392,7 +392,7 @@ fn an_acknowledged_entry_is_not_skipped_when_a_changed_program_fails_at_it() {
     let refusal = skip(&cluster, index).unwrap_err();
     assert!(refusal.message().contains("has run before"), "{refusal}");
     fragile.store(false, Ordering::Release);
-    cluster.eventually("it answers", SOON, |it| it.query(1, "", false).ok());
+    cluster.eventually("it answers", SOON, |it| it.query(1, "total", false).ok());
     assert_eq!(total(&cluster), 6);
 }
 

@@ -624,14 +624,17 @@ impl Apply {
 /// The alarm about an entry at which the state machine keeps failing. `reason` is its last error.
 fn poison_alarm(poison: FailingEntry, reason: &str, is_timer_due: bool) -> String {
     let index = poison.index;
+    // After a restart, this node may not know that the entry has run.
+    let warning =
+        "To skip an entry that an earlier program has run would lose an acknowledged write";
     let skip = format!("have the entry left out for good with `raft-client skip {index}`");
     let advice = match poison.why_not_skip {
         Some(why) => format!("Correct the program. The entry cannot be skipped: {why}"),
         None if is_timer_due => format!(
-            "Correct the program. A timer runs before this entry. If the program's log shows that the command fails, and not \
-             the timer, you can also {skip}"
+            "{warning}. Correct the program. A timer runs before this entry. If the program's log shows that the command fails, \
+             and not the timer, you can also {skip}"
         ),
-        None => format!("Correct the program, or {skip}"),
+        None => format!("{warning}. Correct the program, or {skip}"),
     };
     format!(
         "the state machine fails at entry {index}, and nothing behind it is applied: {reason}. {advice}"
