@@ -42,7 +42,7 @@ pub enum Message {
     InstallSnapshot {
         /// The leader's term.
         term: Term,
-        /// The last entry that the snapshot covers.
+        /// The last entry that the snapshot covers. If the leader has yet to take it: a committed entry that it must cover.
         position: Position,
     },
     /// "I lead": the paper's empty AppendEntries.

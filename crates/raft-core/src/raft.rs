@@ -516,8 +516,11 @@ impl Raft {
 
     /// The description of a state as of `position` that a person saves, to look at it or to begin another
     /// cluster with it. The entry at `position` need not be committed, so this node must never use such a
-    /// snapshot itself. None while the log is empty.
+    /// snapshot itself. None while the log is empty, or if it begins later: the configuration of that time is forgotten.
     pub fn meta_of_state(&self, position: Position) -> Option<SnapshotMeta> {
+        if position.index < self.log.base().index {
+            return None;
+        }
         let (configuration_index, mut configuration) =
             self.log.facts.configurations.as_of(position.index);
         // What all programs of this cluster read says nothing of those that read the file.

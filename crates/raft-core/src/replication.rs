@@ -43,7 +43,7 @@ impl Raft {
             let from = progress.next_index;
             // The entries up to the base were compacted.
             if from <= self.log.base().index {
-                return self.offer_snapshot(peer);
+                return self.offer_snapshot(peer, from);
             }
             match self.log.slice(from, last, max_bytes, max_entries) {
                 Some(entries) => self.send_entries(peer, from, entries),
@@ -61,11 +61,15 @@ impl Raft {
         }
     }
 
-    /// The leader tells a peer to download its snapshot (§7), because the peer needs entries that were compacted. The message
-    /// has only the snapshot's position; the peer fetches the bytes itself. Repeated while the peer makes no progress.
-    fn offer_snapshot(&mut self, peer: NodeId) {
+    /// The leader tells a peer to download its snapshot (§7), because the peer needs the committed entry `needed`, which is compacted
+    /// or unreadable. The message has only a position; the peer fetches the bytes itself. Repeated while the peer makes no progress.
+    ///
+    /// If no snapshot covers the entry yet, the position is that of the entry. This node takes a snapshot when the peer asks for it.
+    fn offer_snapshot(&mut self, peer: NodeId, needed: Index) {
         let (term, now) = (self.term(), self.now);
-        let Some(position) = self.log.snapshot().map(|snapshot| snapshot.position) else {
+        let newest = self.log.snapshot().map(|snapshot| snapshot.position);
+        let covering = newest.filter(|position| position.index >= needed);
+        let Some(position) = covering.or_else(|| self.log.position_at(needed)) else {
             return;
         };
         let Some(progress) = self.progress_of(peer) else {
@@ -133,6 +137,9 @@ impl Raft {
         if !entries.is_empty() && entries.iter().zip(from..).all(is_in_log) {
             self.send_entries(peer, from, entries);
             self.append_entries_until_caught_up(peer);
+        } else if entries.is_empty() && from <= self.commit_index {
+            // The disk may be damaged here (rule: damaged log). It is read again before the offer is repeated.
+            self.offer_snapshot(peer, from);
         } else if let Some(progress) = self.progress_of(peer) {
             // The disk could not read them now. Pretend that a probe is under way: so nothing is sent until that times out,
             // and then the leader tries again.

@@ -1,4 +1,4 @@
-//! Snapshots whose damage shows only when they are read.
+//! Snapshots and logs whose damage shows only when they are read.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt as _};
@@ -183,6 +183,40 @@ fn a_backup_ends_with_the_error_of_a_disk_that_cannot_read_any_snapshot() {
         let said = refused.unwrap_err().message().to_owned();
         assert!(!said.ends_with("was there in time"), "{said}");
     }
+}
+
+#[test]
+fn a_leader_with_a_damaged_log_brings_its_last_follower_up_to_date() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_LOG_CACHE_BYTES", "65536");
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    let first_leader = leader_of(&cluster);
+    let behind = first_leader % 3 + 1;
+    let third = behind % 3 + 1;
+    cluster.kill(behind);
+    write(&cluster, first_leader, 0..100);
+    let leader = cluster.wait_for_leader(&[first_leader, third], None, SOON);
+    let files = std::fs::read_dir(cluster.node(leader).data.join("raft")).unwrap();
+    let mut files = files.map(|file| file.unwrap().path());
+    let segment = files.find(|it| it.to_str().unwrap().contains("/raft/log-0"));
+    let segment = std::fs::File::options().write(true).open(segment.unwrap());
+    // Larger than any gap between two records.
+    segment.unwrap().write_all_at(&[7; 9_000], 200_000).unwrap();
+    cluster.kill(first_leader + third - leader);
+    cluster.start(behind);
+    cluster.eventually("a write is committed", 2 * SOON, |it| {
+        it.put(leader, "PUT new 1").ok()
+    });
+    let reply = cluster.eventually("it answers", SOON, |it| {
+        it.query(behind, "GET key19", false).ok()
+    });
+    assert_eq!(reply.data, value(99));
+    let alarms = cluster.status(leader).unwrap().alarms.concat();
+    assert!(
+        alarms.contains(DAMAGED) && alarms.contains("Check this disk"),
+        "{alarms}"
+    );
 }
 
 /// `reason` is what the leader logs about the damage.

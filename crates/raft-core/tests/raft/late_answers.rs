@@ -45,6 +45,43 @@ fn a_fetch_that_was_overtaken_does_not_wedge_the_peer() {
     assert!(goes_on, "nothing goes on for peer 2: {effects:?}");
 }
 
+/// Rule: damaged log. Peer 2 needs entry 5, and the disk does not give it.
+#[test]
+fn a_snapshot_replaces_committed_entries_that_cannot_be_read() {
+    let offered = |is_committed, snapshot: Option<u64>| {
+        let options = Options {
+            log_cache_bytes: 0,
+            ..Options::default()
+        };
+        let mut one = One::with(1, configuration(&[1, 2, 3]), &[1; 9], options);
+        one.elect();
+        let term = one.raft.term();
+        if is_committed {
+            one.hear(3, ack(term, one.raft.last().index));
+        }
+        if let Some(index) = snapshot {
+            let snapshot = crate::snapshots::meta(at(index, 1), &[1, 2, 3]);
+            one.settle(Input::SnapshotTaken {
+                snapshot,
+                keep_from: 1,
+            });
+        }
+        one.hear(2, conflict(term, 9, at(4, 1)));
+        let effects = one.settle(Input::Fetched {
+            peer: node(2),
+            from: 5,
+            entries: Vec::new(),
+        });
+        crate::snapshots::offers(&effects)
+            .pop()
+            .map(|(_, it)| it.index)
+    };
+    assert_eq!(offered(false, None), None);
+    assert_eq!(offered(true, None), Some(5));
+    assert_eq!(offered(true, Some(4)), Some(5));
+    assert_eq!(offered(true, Some(8)), Some(8));
+}
+
 /// Rule: rolled-back disk. An acknowledgement overtakes the denial that was sent before it. Nobody is accused
 /// by a late word, and the peer is fed again.
 #[test]

@@ -48,7 +48,7 @@ pub fn leader(options: Options, entries: usize) -> One {
     one
 }
 
-fn meta(position: Position, numbers: &[u64]) -> Arc<SnapshotMeta> {
+pub fn meta(position: Position, numbers: &[u64]) -> Arc<SnapshotMeta> {
     Arc::new(SnapshotMeta {
         position,
         cluster_id: CLUSTER,
@@ -105,6 +105,8 @@ fn the_log_is_cut_off_behind_a_snapshot() {
     one.snapshot_at(last.index - 3, last.index + 1);
     assert_eq!(one.raft.base(), at(last.index - 3, before.unwrap()));
     assert_eq!(one.log.len(), 3, "and on the disk");
+    let is_described = |index| one.raft.meta_of_state(at(index, last.term)).is_some();
+    assert!(is_described(last.index - 3) && !is_described(last.index - 4));
     assert_eq!(
         (one.raft.last(), one.raft.term_at(last.index - 4)),
         (last, None)

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use anyhow::Context as _;
 use raft_core::{ClusterId, Entry, Index, Persisted, Position, Write};
 use raft_disk::witness::WitnessKeeper;
-use raft_disk::{DiskThread, Identity, IdentityError, LogReader, LogStore, RealDisk, WriteError};
+use raft_disk::{
+    DiskThread, Identity, IdentityError, LogReader, LogStore, ReadError, RealDisk, WriteError,
+};
 use tokio::sync::watch;
 use wire::task::JoinHandle;
 
@@ -22,8 +24,11 @@ const FULL_ALARM: &str = "disk-full";
 /// Name of the alarm while there is no room for the identity file.
 const BIND_ALARM: &str = "identity";
 
-/// Name of the alarm while entries cannot be read.
+/// Name of the alarm while entries cannot be read because too many files are open.
 const READ_ALARM: &str = "log-read";
+
+/// Name of the alarm about a bad place in the log. It lasts until a restart, also if nobody needs those entries any more.
+const DAMAGE_ALARM: &str = "log-damaged";
 
 #[derive(Clone)]
 pub struct Disk {
@@ -103,9 +108,19 @@ impl Disk {
         wire::task::spawn_blocking(move || match reader.read(from, to, max_bytes) {
             Ok(entries) => entries,
             Err(error) => {
-                let advice = "If this node leads, let another one lead: raft-client transfer";
-                // A good read of other entries must not end the alarm. These ones are read again while somebody needs them.
-                shared.brief_alarm(READ_ALARM, Some(format!("{error}. {advice}")));
+                let sentence = format!(
+                    "{error}. If this node leads, let another one lead: raft-client transfer"
+                );
+                match error {
+                    // A good read of other entries must not end the alarm. These ones are read again while somebody needs them.
+                    ReadError::Disk(failure) if failure.is_for_want_of_room() => {
+                        shared.brief_alarm(READ_ALARM, Some(sentence))
+                    }
+                    _ => {
+                        let advice = "Check this disk, and restart this node when the other voters run and are up to date";
+                        shared.alarm(DAMAGE_ALARM, Some(format!("{sentence}. {advice}")));
+                    }
+                }
                 Vec::new()
             }
         })

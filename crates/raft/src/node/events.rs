@@ -166,7 +166,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             format!("{} is in term {theirs}, this node in {ours}", name(peer))
         }
         Event::SnapshotOffered { peer, index } => format!(
-            "{} is further behind than the log reaches: offering the snapshot as of {index}",
+            "{} is further behind than the log reaches, or needs entries that cannot be read: offering the snapshot as of {index}",
             name(peer)
         ),
         Event::Compacted { index } => format!("the log begins behind {index}"),

@@ -126,7 +126,7 @@ impl Process {
                 at_least,
             } if to == env.id => {
                 env.host.call(from, Wire::Offered(self.offer(position)));
-                self.want_snapshot(at_least); // Take a new snapshot if the present one is too old for the peer.
+                self.want_snapshot(at_least.max(position.index)); // Take a new snapshot if the present one is too old for the peer.
             }
             Wire::Offered(offer) => self.offered(env, from, offer),
             Wire::AskPart { to, offer, offset } if to == env.id => {

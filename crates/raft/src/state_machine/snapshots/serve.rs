@@ -30,7 +30,8 @@ impl Snapshots {
         }
         let newest = self.newest();
         let covered = newest.as_ref().map_or(0, |it| it.meta.position.index);
-        self.arrange_snapshot(covered, at_least);
+        // The core may have offered a snapshot that is lost by now, or that is yet to be taken.
+        self.arrange_snapshot(covered, at_least.max(position.map_or(0, |it| it.index)));
         let newest = newest?;
         if let Some(position) = position.filter(|position| *position != newest.meta.position) {
             match self.store.reader(position) {
