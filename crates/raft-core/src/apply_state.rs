@@ -223,6 +223,9 @@ impl ApplyState {
     ///
     /// Every entry is sent, but it carries its command only if that must be run: a client's retry does not. Entries that are
     /// sent again, to a state machine that has restarted, get the same decision as the first time.
+    ///
+    /// # Panics
+    /// An entry is at or below the [base](Self::base). It would be sent without its command.
     pub fn admit(&mut self, mut entries: Vec<Entry>) -> (Vec<Sent>, Vec<Entry>) {
         // About once a second an entry is a *milestone*, at which nodes compare their states. A batch ends at its last
         // milestone, so that the state can be read exactly there.
@@ -232,6 +235,10 @@ impl ApplyState {
         let mut configuration = self.configuration_at(first_index);
         let version = configuration.version();
         for entry in &entries[..max_count] {
+            assert!(
+                entry.index > self.base,
+                "the decision about this entry is forgotten"
+            );
             let is_new = entry.index > self.table.applied_index();
             if is_new {
                 // A retry needs the outcome of its first attempt, which has not been returned yet.

@@ -294,6 +294,10 @@ mutants! {
         /// Voters need not be odd.
         EvenVoters,
     }
+    "replay beside a snapshot" {
+        /// A new snapshot lets a node forget which entries are commands, although a replay still needs that.
+        ReplayForgetsCommands,
+    }
     "removed for good" {
         /// A removed id is added again.
         RemovedReturns,

@@ -179,8 +179,6 @@ pub struct Batch {
     pub floor: Index,
     /// The first entry is left out, as an operator ordered.
     pub skips: bool,
-    /// The state machine had applied the first entry before, and has lost it in a restart. Call [`Taking::note_replay`].
-    pub is_replay: bool,
 }
 
 /// What the host is to do now.
@@ -662,9 +660,12 @@ impl Commits {
     /// The skipped entry becomes a batch of its own. Returns a wait instead if that Skip entry is not committed yet.
     fn choose_batch(&mut self, epoch: &Epoch, now: Time, log: &impl Log) -> Next {
         let (from, committed) = (epoch.next_index, epoch.committed);
-        // Free memory: the decisions whether to run each command are no longer needed for entries that the snapshot covers.
+        // Free memory: the decisions whether to run each command are no longer needed for entries that the snapshot covers. But a
+        // snapshot can become complete while a restarted state machine still needs those entries (rule: replay beside a snapshot).
         let snapshot_index = log.newest().map_or(0, |newest| newest.position.index);
-        self.apply_state.forget_up_to(snapshot_index);
+        if snapshot_index < from || test_injects_bug!(ReplayForgetsCommands) {
+            self.apply_state.forget_up_to(snapshot_index);
+        }
         // `max_count` is 1 for the entries of a batch that has failed: they are retried one by one, to find the cause.
         let max_entries = self.max_entries.min(epoch.hello.batch_entries);
         let max_count = self.sent_singly.most_from(from, max_entries) as Index;
@@ -696,7 +697,6 @@ impl Commits {
             // A snapshot covers the entries up to here, so the state machine may forget their outcomes.
             floor: self.apply_state.base(),
             skips,
-            is_replay: from <= self.apply_state.recorded,
         })
     }
 

@@ -36,6 +36,14 @@ impl LogRoom {
     };
 }
 
+/// Whether the pause after a failed snapshot is to begin anew: see [`Taking::note_reconnect`].
+#[derive(PartialEq)]
+enum NewPause {
+    No,
+    IfReconnected,
+    WhenCaughtUp,
+}
+
 /// Whether it is time for another snapshot. One is taken at a time.
 pub struct Taking {
     /// The next snapshot is due after so many bytes of log.
@@ -45,10 +53,7 @@ pub struct Taking {
     under_way: bool,
     /// A full log is no reason for a snapshot before this time.
     full_not_before: Time,
-    /// The last attempt has failed, and its pause was not begun anew yet.
-    has_failed: bool,
-    /// See [`Taking::note_replay`].
-    restarts_pause: bool,
+    new_pause: NewPause,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
     /// Somebody waits for a snapshot that covers this entry.
@@ -67,8 +72,7 @@ impl Taking {
             due_entries: entries,
             under_way: false,
             full_not_before: Time(0),
-            has_failed: false,
-            restarts_pause: false,
+            new_pause: NewPause::No,
             not_before: Time(0),
             requested_index: 0,
         }
@@ -77,7 +81,8 @@ impl Taking {
     /// Whether to take a snapshot now. `applied` is the last applied entry. After the answer "yes" the snapshot
     /// counts as under way, until [`Taking::taken`] or [`Taking::not_taken`] is called.
     pub fn begin(&mut self, now: Time, applied: Index, log: &impl Log, room: LogRoom) -> bool {
-        if std::mem::take(&mut self.restarts_pause) {
+        if self.new_pause == NewPause::WhenCaughtUp {
+            self.new_pause = NewPause::No;
             self.not_before = now + SNAPSHOT_BACKOFF;
         }
         let begins = !self.under_way && self.is_due(now, applied, log, room);
@@ -90,12 +95,12 @@ impl Taking {
         let newest = log.newest();
         let (snapshot_index, snapshot_bytes) =
             newest.map_or((0, 0), |it| (it.position.index, it.bytes));
+        if now < self.not_before || applied <= snapshot_index {
+            return false; // The last attempt has just failed, or nothing is new.
+        }
         // Somebody has asked for a snapshot that includes this entry. The last snapshot does not, and a new one would.
         if snapshot_index < self.requested_index && self.requested_index <= applied {
             return true;
-        }
-        if now < self.not_before || applied <= snapshot_index {
-            return false; // The last attempt has just failed, or nothing is new.
         }
         if room.is_full && now >= self.full_not_before {
             return true;
@@ -136,7 +141,7 @@ impl Taking {
     /// The snapshot is complete.
     pub fn taken(&mut self, now: Time) {
         self.under_way = false;
-        self.has_failed = false;
+        self.new_pause = NewPause::No;
         self.full_not_before = now + FULL_LOG_PAUSE;
     }
 
@@ -146,19 +151,27 @@ impl Taking {
     }
 
     /// The snapshot could not be taken. The log stays, and the next attempt comes after [`SNAPSHOT_BACKOFF`]. A node
-    /// that waited for it must ask again. Otherwise this node would try again after every batch.
+    /// that waited for it must ask again.
     pub fn not_taken(&mut self, now: Time) {
         self.under_way = false;
-        self.has_failed = true;
+        self.new_pause = NewPause::IfReconnected;
         self.not_before = now + SNAPSHOT_BACKOFF;
         self.requested_index = 0;
     }
 
-    /// A state machine that has restarted gets old entries again. If its last snapshot has failed, the pause begins anew when it has
-    /// caught up. Otherwise a program that crashes in each snapshot, and needs long to catch up, would never serve. This happens once
-    /// for each failure, so that a program that restarts often still gets snapshots.
-    pub fn note_replay(&mut self) {
-        self.restarts_pause |= std::mem::take(&mut self.has_failed);
+    /// A new connection to the state machine begins. If its last snapshot has failed, the pause begins anew when it has caught up.
+    /// Otherwise a program that crashes in each snapshot, and needs long to start, would never serve. This happens once for each
+    /// failure, so that a program that restarts often still gets snapshots.
+    pub fn note_reconnect(&mut self) {
+        if self.new_pause == NewPause::IfReconnected {
+            self.new_pause = NewPause::WhenCaughtUp;
+        }
+    }
+
+    /// Ends the pause after a failure, because a client waits for a backup. Peers must not end it: they ask every second, and would
+    /// keep a program down that crashes in its snapshot.
+    pub fn end_pause(&mut self) {
+        (self.not_before, self.new_pause) = (Time(0), NewPause::No);
     }
 }
 

@@ -273,16 +273,31 @@ fn only_a_command_that_has_never_run_may_be_skipped() {
 }
 
 #[test]
-fn only_entries_that_were_answered_before_are_a_replay() {
-    let here = log(1, 20);
-    for (applied, is_replay) in [(9, true), (10, false)] {
-        let mut commits = begun(&here);
-        apply(&mut commits, (1, 10));
-        restart(&mut commits, &here, applied);
-        batch(&mut commits, Time(0), &here, 20);
-        let next = commits.next(Time(0), &here);
-        assert!(matches!(next, Next::Execute(it) if it.is_replay == is_replay));
+fn a_replay_keeps_its_commands_when_a_snapshot_becomes_complete() {
+    let mut here = log(1, 30);
+    let mut commits = begun(&here);
+    apply(&mut commits, (1, 20));
+    restart(&mut commits, &here, 0);
+    here.covered = 11;
+    for base in [0, 0, 11] {
+        let (from, to) = batch(&mut commits, Time(0), &here, 30);
+        let (sent, _) = commits.admit(entries(from, to));
+        assert!(sent.iter().all(|it| it.command.is_some()), "{from}");
+        assert_eq!(commits.apply_state.base(), base);
+        commits.applied(to, sent.iter().map(|_| done()), |_, _, _| ());
     }
+}
+
+#[test]
+fn only_a_backup_ends_the_pause_after_a_failed_snapshot() {
+    let (here, room) = (log(1, 100), LogRoom::UNLIMITED);
+    let mut taking = Taking::new(500_000, 2_000);
+    taking.not_taken(Time(0));
+    taking.want(50);
+    assert!(!taking.begin(Time(0), 100, &here, room));
+    taking.note_reconnect();
+    taking.end_pause();
+    assert!(taking.begin(Time(0), 100, &here, room));
 }
 
 #[test]
@@ -291,14 +306,14 @@ fn the_pause_after_a_failed_snapshot_begins_when_the_state_is_built_again() {
     let mut taking = Taking::new(5_000, 20);
     taking.not_taken(Time(0));
     let caught_up = Time(0) + SNAPSHOT_BACKOFF * 3;
-    taking.note_replay();
+    taking.note_reconnect();
     assert!(!taking.begin(caught_up, 100, &here, room));
     let later = caught_up + SNAPSHOT_BACKOFF;
-    taking.note_replay();
+    taking.note_reconnect();
     assert!(taking.begin(later, 100, &here, room), "only once");
     taking.not_taken(Time(0));
     taking.taken(later);
-    taking.note_replay();
+    taking.note_reconnect();
     assert!(taking.begin(later, 100, &here, room), "not after a success");
 }
 

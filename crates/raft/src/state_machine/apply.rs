@@ -196,7 +196,10 @@ impl Apply {
                 self.snapshots.pull_another(at_least, correct_node);
             }
             // The new connection is ready for use.
-            Next::Begin(applied) => self.begin(applied).await,
+            Next::Begin(applied) => {
+                self.snapshots.note_reconnect();
+                self.begin(applied).await;
+            }
             // The state machine and the session table are at the same index, so a snapshot can be taken if one is due.
             Next::Settled(applied) => {
                 if self.snapshots.begin_if_due(applied) {
@@ -393,9 +396,6 @@ impl Apply {
             return;
         };
         let from = batch.from;
-        if batch.is_replay {
-            self.snapshots.note_replay();
-        }
         // An operator has ordered to skip the first entry of this batch. That is only logged here.
         if batch.skips {
             say!(
@@ -606,12 +606,12 @@ impl Apply {
             term: first.term,
         };
         // Get the snapshot's metadata (cluster id, configuration) from the Raft core. There are two `Option`s: the core may have
-        // stopped, and it has no metadata while its log is empty.
+        // stopped, and it has no metadata for a state from before its log.
         let meta = move |raft: &Raft, _| raft.meta_of_state(position);
         let meta = self.shared.read_core(meta).await;
         let meta = meta.ok_or("the daemon stops")?;
         Ok(Taken {
-            meta: meta.ok_or("this node has no log")?,
+            meta: meta.ok_or("this node has no log that reaches back to its state")?,
             format,
             // The dump is not used as this node's own snapshot, and a cluster that is created from it begins without client sessions.
             sessions: SessionTable::empty_as_of(position.index).encode(),

@@ -255,16 +255,16 @@ impl Snapshots {
             .send_replace(Some(reason.to_owned()));
     }
 
-    /// See [`Taking::note_replay`].
-    pub fn note_replay(&self) {
-        locked(&self.state.schedule).note_replay();
+    /// See [`Taking::note_reconnect`].
+    pub fn note_reconnect(&self) {
+        locked(&self.state.schedule).note_reconnect();
     }
 
     /// Removes unused files for as long as the daemon runs. That cannot wait for the next snapshot, which may need their room.
     pub async fn clean_up(self) {
         loop {
             tokio::time::sleep(SNAPSHOT_CLEANUP_INTERVAL).await;
-            // A pause that `note_replay` has made longer may be over.
+            // A pause that `note_reconnect` has made longer may be over.
             self.state.wake_applier.notify_one();
             self.remove_older().await;
             self.remove_useless_download().await;
@@ -273,7 +273,10 @@ impl Snapshots {
 
     /// Removes all snapshots but the newest, except those that a peer is still fetching.
     async fn remove_older(&self) {
-        let keep = locked(&self.state.recently_served).wanted();
+        let mut keep = locked(&self.state.recently_served).wanted();
+        if self.shared.machine.borrow().quarantine.is_some() {
+            keep.clear(); // They may hold the wrong state, so no peer may resume its download later.
+        }
         let store = self.store.clone();
         let removed = spawn_blocking(move || store.retain(&keep)).await;
         if let Ok(Err(failure)) = removed {

@@ -12,6 +12,7 @@
 //! | `cuts` | all voters but the leader lose the ends of their logs, each at another place (rule: receipts) |
 //! | `folders` | a majority of the voters starts with empty folders, which are mounted late (rule: lost memory) |
 //! | `recovery` | most voters are lost for ever, and a new cluster begins with the log of a survivor (rules: recovery) |
+//! | `late_snapshots` | in some seeds, after the other course: state machines restart while their snapshots are being written (rule: replay beside a snapshot) |
 //! | `sessions` | requests of one session are repeated, come late, or come after the session has expired (rules: exactly once; idle sessions) |
 
 mod clones;
@@ -21,6 +22,7 @@ mod emptied;
 mod false_start;
 mod folders;
 mod forgeries;
+mod late_snapshots;
 mod orders;
 mod recovery;
 mod sessions;
@@ -52,6 +54,10 @@ impl Run<'_> {
             6 | 7 => self.recover(),
             8 => self.truncate_all_followers(),
             _ => self.try_sessions(),
+        }?;
+        match self.rng.per_mille(200) {
+            true => self.restart_during_snapshots(),
+            false => Ok(()),
         }
     }
 

@@ -51,6 +51,8 @@ pub(super) struct Applying {
     taking: Taking,
     /// Whether a snapshot is being written.
     is_writing: bool,
+    /// The end of that write, if it waits for the next connection to the state machine.
+    held_write: Option<Task>,
 }
 
 /// One connection to a state machine.
@@ -78,6 +80,7 @@ impl Applying {
             wake_at: Time(0),
             taking: Taking::new(entries * ENTRY_BYTES / 2, entries),
             is_writing: false,
+            held_write: None,
         }
     }
 }
@@ -166,6 +169,11 @@ impl Process {
             Next::Fetch(at_least) => self.fetch_from_any_voter(env, at_least),
             // The connection is ready, and the state machine has applied everything up to here.
             Next::Begin(applied) => {
+                self.applying.taking.note_reconnect();
+                if let Some(task) = self.applying.held_write.take() {
+                    let wait = env.draw(env.tuning.execute);
+                    env.host.after(wait, task);
+                }
                 // `open_epoch` has stored these. The `nonce` is the random id of the state machine's process.
                 let (number, nonce) = self.applying.handshake;
                 self.applying.epoch = Some(Epoch {
@@ -181,12 +189,7 @@ impl Process {
             }
             // No batch is under way, so a snapshot is possible.
             Next::Settled(applied) => self.snapshot_if_due(env, applied),
-            Next::Execute(batch) => {
-                if batch.is_replay {
-                    self.applying.taking.note_replay();
-                }
-                self.send_batch(env, &batch);
-            }
+            Next::Execute(batch) => self.send_batch(env, &batch),
             Next::Close(over) => {
                 env.trace(|| format!("no epoch of the state machine: {over:?}"));
                 self.applying.epoch = None;
@@ -479,7 +482,10 @@ impl Process {
                 self.applying.is_writing = true; // A power cut from now on may leave a partly written snapshot.
                 let wait = env.draw(env.tuning.sync) * 2;
                 let task = Task::WriteSnapshot(Box::new(taken));
-                env.host.after(wait, task);
+                match env.holds_snapshots {
+                    true => self.applying.held_write = Some(task),
+                    false => env.host.after(wait, task),
+                }
             }
             Err(reason) => self.snapshot_failed(env, &reason),
         }

@@ -303,6 +303,8 @@ pub struct NodeEnv {
     pub tuning: Tuning,
     /// No write is completed before this time.
     pub stalled_until: Micros,
+    /// A snapshot that begins now becomes complete only after the next connection to the state machine has begun.
+    pub holds_snapshots: bool,
     /// Every write is slow until this time.
     pub slow_until: Micros,
     /// Reports for the checkers.
@@ -451,6 +453,7 @@ impl Server {
                 machine,
                 tuning,
                 stalled_until: 0,
+                holds_snapshots: false,
                 slow_until: 0,
                 notes: Vec::new(),
                 ending: None,

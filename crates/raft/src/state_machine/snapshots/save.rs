@@ -196,6 +196,7 @@ impl Snapshots {
             room.map_err(|it| (ErrorKind::NoSnapshot, it))?;
             // The state machine must be connected, and support snapshots.
             self.check_machine(deadline).await?;
+            locked(&self.state.schedule).end_pause();
             // Asks the task that applies entries to take one.
             self.want(index);
             let attempted = timeout_at(deadline, attempts.changed()).await;
