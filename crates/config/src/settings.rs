@@ -196,7 +196,7 @@ settings! {
     max_batch_entries: usize = "MaxBatchEntries", 1024, "count", between(1, 65_536);
     /// At most so many AppendEntries may be unanswered per peer.
     max_inflight_batches: usize = "MaxInflightBatches", 64, "count", between(1, 4096);
-    /// At most so many bytes of entries may be unanswered per peer.
+    /// At most so many bytes of entries may be unanswered per peer. More than 128 MiB counts as 128 MiB.
     max_inflight_bytes: usize = "MaxInflightBytes", 16 * MIB, "bytes", between(KIB, 1024 * MIB);
     /// At most so many entries of clients may wait or be uncommitted; the next one is refused as overload.
     max_waiting_entries: usize = "MaxWaitingEntries", 16_384, "count", between(1, 1_048_576);

@@ -37,7 +37,7 @@ use crate::cluster::membership::{self, MemberView};
 use crate::cluster::newcomers;
 use crate::cluster::other_clusters;
 use crate::cluster::recovery;
-use crate::limits::{FAREWELL, INBOX, LEAVE_DEADLINE, MAX_MESSAGE_BYTES};
+use crate::limits::{FAREWELL, INBOX, LEAVE_DEADLINE, MAX_MESSAGE_BYTES, WITNESS_INTERVAL};
 use crate::locked;
 use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, Directory, Opened};
@@ -358,6 +358,16 @@ impl Daemon {
         })
     }
 
+    /// Waits until the daemon must end by itself. If a peer has proved that this disk has lost data, it also waits until the witness
+    /// says so, however long that takes: the next start might not get the proof again, and would vote (rule: receipts).
+    async fn wait_until_it_may_end(&self) -> Option<Ending> {
+        let ending = self.shared.wait_for_ending().await;
+        while self.shared.receipts.lost.get().is_some() && !self.disk.renew_witness().await {
+            tokio::time::sleep(WITNESS_INTERVAL).await;
+        }
+        ending
+    }
+
     /// Serves clients, peers and web pages until `shutdown` resolves or the daemon must end by itself. Then saves what the next start
     /// must know, and returns why the daemon ends. `level` lets a web request change the log level.
     async fn serve_until(
@@ -379,7 +389,7 @@ impl Daemon {
         // `pending()` as the shutdown signal: this server runs until it is aborted below.
         let web = wire::task::spawn(shared.ports.web.clone().serve(web, pages, pending()));
         let ended_by_itself = tokio::select! {
-            ending = shared.wait_for_ending() => ending,
+            ending = self.wait_until_it_may_end() => ending,
             () = shutdown => None,
         };
         let ending = match ended_by_itself {
@@ -605,7 +615,10 @@ fn core_options(shared: &DaemonState) -> Options {
         max_batch_bytes: config.max_batch_bytes,
         max_batch_entries: config.max_batch_entries,
         max_inflight_batches: config.max_inflight_batches,
-        max_inflight_bytes: config.max_inflight_bytes,
+        // All of these may wait for the disk of a follower, which ends if its queue overflows.
+        max_inflight_bytes: config
+            .max_inflight_bytes
+            .min(raft_disk::MAX_QUEUED_BYTES / 2),
         max_entry_bytes: config.max_entry_bytes,
         max_uncommitted_entries: config.max_waiting_entries,
         max_uncommitted_bytes: config.max_waiting_bytes,

@@ -188,6 +188,7 @@ fn every_subset_of_the_folders_may_be_lost_on_a_leader_and_on_a_follower() {
 #[test]
 fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
     let mut cluster = written(3);
+    let slow_witness = tests::compile_for_preload("daemons/slow_witness.c", &cluster.folder());
     for leads in [false, true] {
         let leader = cluster.wait_for_leader(&[1, 2, 3], None, SOON);
         let victim = if leads { leader } else { leader % 3 + 1 };
@@ -204,7 +205,9 @@ fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
         cluster.kill(victim);
         std::fs::remove_dir_all(&data).unwrap();
         copy(&aside, &data);
+        cluster.set_for(victim, "LD_PRELOAD", slow_witness.to_str().unwrap());
         cluster.start(victim);
+        cluster.set_for(victim, "LD_PRELOAD", "");
         let ended = cluster.exited(victim, Process::Raft, SOON);
         assert_eq!(ended.code(), Some(START_AGAIN));
         let said = cluster.log(victim, Process::Raft);
@@ -212,6 +215,9 @@ fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
         cluster.kill(victim);
         cluster.start(victim);
         is_whole_again(&mut cluster, "the disk that was put back");
+        // The next start has not needed the proof again.
+        let proofs = |log: &str| log.matches("older state: it has lost votes").count();
+        assert_eq!(proofs(&cluster.log(victim, Process::Raft)), proofs(&said));
         assert_ne!(id(&cluster, victim), before);
     }
 }
