@@ -1,11 +1,14 @@
 //! A new node of a secure cluster, which has no certificate yet. It asks for one with its join token, or, if it has another id now,
 //! with the certificate of the earlier one ([`wire::tls::newcomers`]).
 
+use std::path::Path;
 use std::sync::Arc;
 
 use config::Config;
 use raft_core::NodeId;
+use raft_disk::restore::RESTORE_FILE;
 use tokio::time::{Instant, sleep};
+use wire::tls::AUTHORITY_FILE;
 use wire::tls::newcomers::{Applicant, NODE_FILE, Secrets};
 
 use crate::clients::listeners::Listeners;
@@ -50,11 +53,7 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
             // during that time would get two clusters.
             failures += 1;
             if failures == CERTIFY_PATIENCE {
-                advice = format!(
-                    ". If the cluster runs, check that LEEKY_JOIN_TOKEN is one of its tokens. If no node of the cluster is left, \
-                     begin a new one on one machine: stop the node, raft-client secure init --data {}, start it",
-                    config.data_dir.display()
-                );
+                advice = advice_for(&config.data_dir);
             }
             let sentence = format!(
                 "this node is new, and asks for the certificate that it needs to join: {reason:#}{advice}"
@@ -67,4 +66,22 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
         }
     };
     service.serve_during(listeners, asks).await
+}
+
+/// What an operator can do if nobody signs the certificate of the node with this data directory.
+fn advice_for(data: &Path) -> String {
+    let init = format!(
+        "stop the node, raft-client secure init --data {}, start it",
+        data.display()
+    );
+    match data.join(RESTORE_FILE).exists() {
+        true => format!(
+            ". This node is to begin a cluster, so it needs {AUTHORITY_FILE}: copy that from an old voter or from your backup, and \
+             restart the node. If it is lost, all clients need new credentials: {init}"
+        ),
+        false => format!(
+            ". If the cluster runs, check that LEEKY_JOIN_TOKEN is one of its tokens. If no node of the cluster is left, begin a new \
+             one on one machine: {init}"
+        ),
+    }
 }
