@@ -261,8 +261,8 @@ pub struct Keeper {
     failed_walks: u32,
     /// A reader has found damage since the last walk began.
     has_damage: bool,
-    /// This walk has left some checks to the next one.
-    are_checks_left: bool,
+    /// This walk has left some checks or moves to the next one.
+    are_jobs_left: bool,
     /// This walk copies only parts that at most so many reachable stores hold. With [`COPIES`] it is a full walk, which does everything.
     max_reachable_holders: usize,
     /// What the log says about the parts of the page.
@@ -458,12 +458,12 @@ impl Keeper {
             .filter(|it| it.leaving && self.can_reach(it.id));
         let is_draining = leaving.any(|it| it.id == self.store || !self.holds_nothing(it.id));
         // Pause only briefly between walks while a store is being drained (an operator waits for that), while this disk is full (a
-        // walk frees the space of deleted files), while old copies wait for their check, or while lost copies are not replaced.
+        // walk frees the space of deleted files), while the last walk has left jobs, or while lost copies are not replaced.
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
         let index = &self.around.index;
         let holds_all = index.held.get(&self.store) == Some(&index.parts());
-        let mut pause = if is_draining || is_disk_full || self.are_checks_left {
+        let mut pause = if is_draining || is_disk_full || self.are_jobs_left {
             brief
         } else if self.last_shortage.to_replace > 0 {
             // A copy that fails again and again is tried less and less often.
@@ -499,7 +499,7 @@ impl Keeper {
     fn begin_walk(&mut self, max_reachable_holders: usize) {
         self.failed.clear();
         self.first_new_id = self.around.index.next;
-        (self.checked_bytes, self.are_checks_left, self.has_damage) = (0, false, false);
+        (self.checked_bytes, self.are_jobs_left, self.has_damage) = (0, false, false);
         (self.page_from, self.max_reachable_holders) = (Some(0), max_reachable_holders);
     }
 
@@ -596,7 +596,7 @@ impl Keeper {
                     if self.checked_bytes < CHECKED_BYTES_OF_A_WALK || *time >= UNREAD_IF_SUSPECT {
                         self.jobs.push((Job::Check(id, part), None));
                     } else {
-                        self.are_checks_left = true;
+                        self.are_jobs_left = true;
                     }
                 }
                 Some(_) => {}
@@ -749,6 +749,7 @@ impl Keeper {
     fn begin_jobs(&mut self, now: Duration) -> Task {
         self.jobs
             .retain(|(job, _)| !self.failed.contains(&job.id()));
+        self.postpone_moves_if_unreachable();
         if self.jobs.is_empty() {
             return self.advance_walk(now);
         }
@@ -769,6 +770,25 @@ impl Keeper {
             chosen.push(job.clone());
         }
         Task::Work(chosen)
+    }
+
+    /// If most other stores cannot reach this one, it must not replace a holder that answers. A firewall may close only one direction.
+    fn postpone_moves_if_unreachable(&mut self) {
+        let Around {
+            stores, reachable, ..
+        } = &self.around;
+        let others = stores
+            .iter()
+            .filter(|it| it.id != self.store && reachable.contains(&it.id));
+        let missing_it = others.clone().filter(|it| it.missing.contains(&self.store));
+        if 2 * missing_it.count() > others.count() {
+            let is_move =
+                |it: &Take| it.holders.len() >= COPIES && reachable.contains(&it.instead_of);
+            let moves = self
+                .jobs
+                .extract_if(.., |(_, take)| take.as_ref().is_some_and(is_move));
+            self.are_jobs_left |= moves.count() > 0;
+        }
     }
 
     /// Takes the results of repair jobs on this node's disk, and notes them for the next report to the file index: `takes` are
@@ -1034,6 +1054,26 @@ mod tests {
             keeper.plan_copy(id, part_with_a_lost_copy());
             assert_eq!(keeper.jobs.len(), 1, "part {id}");
         }
+    }
+
+    #[test]
+    fn a_store_that_most_others_cannot_reach_replaces_only_lost_holders() {
+        let copies = |missed_by: usize, third_holder| {
+            let mut keeper = keeper_among(4, [500; 4]);
+            for other in &mut keeper.around.stores[..missed_by] {
+                other.missing = vec![4];
+            }
+            let mut part = part_with_a_lost_copy();
+            part.holders[2] = third_holder;
+            (1..50).for_each(|id| keeper.plan_copy(id, part.clone()));
+            let works = matches!(keeper.begin_jobs(Duration::ZERO), Task::Work(_));
+            assert_ne!(works, keeper.are_jobs_left);
+            works
+        };
+        assert_eq!(
+            [copies(1, 3), copies(2, 3), copies(2, 5)],
+            [true, false, true]
+        );
     }
 
     #[test]

@@ -20,7 +20,10 @@ const LEAVES_KEPT: u32 = 1005;
 
 /// From this version on, a store that is leaving does not count as a holder of an upload.
 const NEW_HOLDERS_STAY: u32 = 1006;
-const _: () = assert!(NEW_HOLDERS_STAY <= crate::VERSION);
+
+/// From this version on, a store that is leaving replaces no holder that it can reach.
+const LEAVING_REPLACES_NONE: u32 = 1007;
+const _: () = assert!(LEAVING_REPLACES_NONE <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -162,6 +165,15 @@ impl Transaction<'_> {
         store.failing = report.failing && self.version >= FAILURES_RECORDED;
         self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
+            // The store may have begun this copy before it was told to leave.
+            if store.leaving
+                && self.version >= LEAVING_REPLACES_NONE
+                && take.holders.len() >= COPIES
+                && !store.missing.contains(&take.instead_of)
+                && records::get::<Store>(self.state, &numbered(STORE, take.instead_of))?.is_some()
+            {
+                continue;
+            }
             self.change_holders(take.part, |part| add_holder(part, store.id, take))?;
         }
         let version = self.version;

@@ -194,6 +194,7 @@ fn history() -> Vec<String> {
     taken_addresses(&mut log);
     long_texts(&mut log);
     leaving_holders(&mut log);
+    late_offers(&mut log);
     log.lines
 }
 
@@ -314,6 +315,41 @@ fn leaving_holders(log: &mut History) {
         log.order(ticket, order);
         let part = log.state.get(&records::numbered(records::PART, ticket));
         assert_eq!(part.unwrap().is_some(), is_written, "{version}");
+    }
+}
+
+/// Store 4 still leaves, and offers a copy in place of store 5. From version 1007 on, that counts only if it cannot reach store 5.
+fn late_offers(log: &mut History) {
+    let started = |log: &mut History, store| {
+        log.order(0, start(store, "restored"));
+        let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, store));
+        let start = record.unwrap().unwrap().start;
+        Holder { store, start }
+    };
+    let holders = vec![holder(1), started(log, 6), started(log, 5)];
+    let mut report = Report {
+        by: started(log, 4),
+        ..Report::default()
+    };
+    let tickets = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    let cases = [(1006, vec![], 4), (1007, vec![], 5), (1007, vec![5], 4)];
+    for (part, (version, missing, third_holder)) in (tickets..).zip(cases) {
+        log.version = Some(version);
+        let mut order = put("offered", file(5000, None), vec![7]);
+        if let Order::PutFile(put) = &mut order {
+            put.holders.clone_from(&holders);
+        }
+        log.order(part, order);
+        let take = Take {
+            part,
+            holders: vec![1, 6, 5],
+            instead_of: 5,
+        };
+        (report.turn, report.missing, report.takes) = (part, missing, vec![take]);
+        log.order(0, Order::Report(report.clone()));
+        let part = records::get::<Part>(&log.state, &records::numbered(records::PART, part));
+        assert_eq!(part.unwrap().unwrap().holders, [1, 6, third_holder]);
     }
 }
 
