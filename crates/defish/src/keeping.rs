@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_clients};
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all, stream};
 use wire::listen::descriptors;
 
 use crate::disk::{Disk, NotStored, Piece};
@@ -161,8 +161,6 @@ impl Node {
     /// Repair: copies the *part* (piece of a file) `id` to this node's disk from the nodes that hold it. Each block comes from any
     /// holder whose bytes have the right checksum; the part has one checksum for each block.
     async fn copy_part(&self, id: u64, part: &Part, is_slow: bool) -> Result<()> {
-        // The label is the trailer that follows the bytes on disk: the name of the file, and the checksums.
-        let label = self.label(id, part, true).await?;
         // The next block is read while the disk writes the last one.
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
         let reading = async move {
@@ -171,9 +169,16 @@ impl Node {
                 pause_if(is_slow, block.len()).await;
                 if sender.send(block).await.is_err() {
                     // `storing` has failed, and reports its own error.
-                    break;
+                    return Ok(());
                 }
             }
+            // The label is the trailer that follows the bytes on disk: the name of the file, and the checksums. If the disk of the last
+            // holder fails there twice, the bytes must be saved all the same. Each later check asks for the name again.
+            let ask = || self.label(id, part, true);
+            let label = ask().or_else(|_| ask()).await.unwrap_or_else(|why| {
+                tracing::warn!("part {id} is copied without the name of its file: {why:#}");
+                Label::substitute(id, part).ending()
+            });
             let _ = sender.send(label).await;
             anyhow::Ok(())
         };
@@ -250,7 +255,7 @@ impl Node {
         let is_substitute = label.as_ref().is_ok_and(|it| it.bucket == RENAMED);
         if !label.is_ok_and(|it| it.is_of(part.size, &part.checksums)) {
             let mut good = self.label(id, &part, was_read).await;
-            // Without a label, no other store could copy this one, which may be the last.
+            // `defish rescue` and stores of older versions need a label to read this copy, which may be the last.
             if good.is_err() && is_damaged && unrepaired == 0 {
                 good = Ok(Label::substitute(id, &part).ending());
             }

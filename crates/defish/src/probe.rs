@@ -1,6 +1,7 @@
 //! Notices a disk that hangs. Its store answers from memory, so without this nobody would replace its copies.
 //!
-//! Only a read that does not end counts. A disk that refuses writes, or some reads, still has copies that others may need.
+//! Only a read that does not end counts, and a file system that is gone. A disk that refuses writes, or some reads, still has copies
+//! that others may need.
 
 use std::fs::File;
 use std::io;
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, fadvise, statvfs};
 
 use crate::locked;
 
@@ -43,6 +44,12 @@ impl Probe {
                 let (begun, is_logged) = (Instant::now(), false);
                 *locked(&read) = Some(Read { begun, is_logged });
                 let is_bad_place = read_from_disk(&file).is_err() && begun.elapsed() > PAUSE;
+                // A mount that has lost its server fails each call at once. The keeper cannot report then, so the read stays unanswered.
+                while file.parent().is_some_and(|it| statvfs(it).is_err())
+                    && shared.strong_count() > 1
+                {
+                    std::thread::sleep(PAUSE);
+                }
                 *locked(&read) = None;
                 std::thread::sleep(if is_bad_place {
                     PAUSE_AFTER_BAD_PLACE
@@ -78,4 +85,29 @@ fn read_from_disk(path: &Path) -> io::Result<String> {
     let file = File::open(path)?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
     io::read_to_string(file)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_file_system_that_fails_each_call_counts_as_hanging_until_it_is_back() {
+        let data = tempfile::tempdir().unwrap();
+        let folder = data.path().join("files");
+        std::os::unix::fs::symlink(&folder, &folder).unwrap();
+        let probe = Probe::start(folder.join("mark"));
+        let wait_for = |hangs| {
+            let begun = Instant::now();
+            while probe.hangs() != hangs {
+                assert!(begun.elapsed() < 4 * READ_TIME_MAX, "{hangs}");
+                std::thread::sleep(PAUSE / 20);
+            }
+        };
+        wait_for(true);
+        std::fs::remove_file(&folder).unwrap();
+        std::fs::create_dir(&folder).unwrap();
+        wait_for(false);
+    }
 }

@@ -286,13 +286,27 @@ fn copies_that_are_all_damaged_in_other_places_repair_each_other() {
 
 #[test]
 fn the_last_copy_is_copied_although_its_label_is_damaged() {
+    the_last_copy_is_copied(|it| fs::write(&it.copies[0], &it.good[..50_009]).unwrap());
+}
+
+#[test]
+fn the_last_copy_is_copied_although_its_label_cannot_be_read() {
+    the_last_copy_is_copied(|OneFile { files, .. }| {
+        files.cluster.kill_process(1, Process::StateMachine);
+        preload(files, 1, "failing_reads");
+        files.cluster.start_process(1, Process::StateMachine);
+    });
+}
+
+fn the_last_copy_is_copied(spoil_label: fn(&mut OneFile)) {
     let mut file = OneFile::new(50_000);
     let files = &mut file.files;
     for node in [2, 3] {
         files.cluster.kill_process(node, Process::StateMachine);
         fs::remove_dir_all(files.cluster.data(node).join("files")).unwrap();
     }
-    fs::write(&file.copies[0], &file.good[..50_009]).unwrap();
+    spoil_label(&mut file);
+    let files = &mut file.files;
     for node in [2, 3] {
         files.cluster.start_process(node, Process::StateMachine);
     }
