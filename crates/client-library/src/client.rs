@@ -150,7 +150,8 @@ impl Client {
         self.notices = Box::new(notices);
     }
 
-    /// Appends an entry and returns the result of the state machine.
+    /// Appends an entry and returns the result of the state machine. Check `kind` in the reply: with `Rejected` or `NotFound`, `data`
+    /// is a sentence, and with `AlreadyApplied`, the entry was applied and its result is lost.
     ///
     /// The entry gets a sequence number in a client session. Every retry uses the same number, so the cluster applies the
     /// entry at most once.
@@ -191,7 +192,8 @@ impl Client {
         }
     }
 
-    /// Asks the state machine. The answer is linearizable, unless `stale` allows one node's own state.
+    /// Asks the state machine. The answer is linearizable, unless `stale` allows one node's own state. Check `kind` in the reply:
+    /// with `Rejected` or `NotFound`, `data` is a sentence.
     ///
     /// # Errors
     /// Any [`ClientError`] that does not concern an entry.
@@ -419,11 +421,8 @@ impl Client {
         // The addresses that are still to try. The last one is next.
         let mut to_try = Vec::from_iter(self.known_node());
         let (mut tried, mut has_listed_endpoints, mut redirects) = (Vec::new(), false, 0);
-        let mut time_limit = request.time_limit();
         // A query begins anew with each attempt. So a slow one needs longer attempts, once all nodes have had a short one.
-        if attempts.is_machine_slow && matches!(request, Request::Query { .. }) {
-            time_limit = time_limit.max(until(deadline) / 2);
-        }
+        let is_slow_query = attempts.is_machine_slow && matches!(request, Request::Query { .. });
         loop {
             if self.is_too_late_for_attempt(attempts, deadline) {
                 return None;
@@ -445,6 +444,10 @@ impl Client {
             tried.push(address);
             // The time for connecting is shared among the remaining addresses.
             let addresses_left = to_try.len() + 1;
+            let mut time_limit = request.time_limit();
+            if is_slow_query {
+                time_limit = time_limit.max(until(deadline) / 2);
+            }
             let half_time = Instant::now() + until(deadline).min(time_limit) / 2;
             let attempt = self.attempt(address, request, deadline, addresses_left, time_limit);
             let failure = match attempt.await {

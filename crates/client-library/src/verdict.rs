@@ -425,6 +425,13 @@ impl<'a> ClusterView<'a> {
             return None;
         }
         let Some(leader) = self.leader() else {
+            if self.voters().next().is_none() {
+                return Some(rated(
+                    State::Down,
+                    "There is no leader that these nodes know",
+                    "read their alarms, or ask another node",
+                ));
+            }
             let what = "There is no leader, though enough voters live";
             let advice = "an election takes a few seconds. If it does not end, look whether the nodes reach each other";
             return Some(rated(State::Down, what, advice));
@@ -835,6 +842,15 @@ mod tests {
                 |all| lose_leader(all),
                 State::Down,
                 &["3 of 3 voters live", "There is no leader"],
+            ),
+            (
+                3,
+                |all| {
+                    lose_leader(all);
+                    all.iter_mut().for_each(|it| it.nodes.clear());
+                },
+                State::Down,
+                &["no leader that these nodes know"],
             ),
             (
                 // Killed a moment ago: nobody has noticed but the client.

@@ -143,6 +143,17 @@ def test_a_slow_query_gets_more_time_when_all_nodes_have_had_a_short_attempt():
     assert [round(ask.seconds) for ask in cluster.asked] == [2, 2, 2, 27]
 
 
+def test_long_attempts_at_programs_that_hang_leave_time_for_the_last_node():
+    def only_the_sixth_answers(step):
+        cluster.now += step.seconds
+        return reply("Query", kind=OK) if len(cluster.asked) == 6 else refusal("STATE_MACHINE_DOWN")
+
+    cluster = Cluster()
+    cluster.calls, cluster.do = calls.Calls(60, lambda: cluster.now), only_the_sixth_answers
+    cluster.run(cluster.calls.query(b"x"))
+    assert cluster.asked[-1].seconds > 5
+
+
 def test_a_call_with_a_short_timeout_goes_on_to_the_next_node():
     cluster = Cluster(REFUSED)
     cluster.calls = calls.Calls(0.1, lambda: cluster.now)

@@ -239,8 +239,7 @@ class Calls:
         is_hopeless, is_machine_slow = True, False
         while True:
             # A query begins anew with each attempt. A slow one needs longer ones, once all nodes have had a short one.
-            if is_machine_slow and method == "Query":
-                patience = max(ATTEMPT_SECONDS, (deadline - self._now()) / 2)
+            is_slow_query = is_machine_slow and method == "Query"
             queue = [address for address in (self._leader, self._home) if address][:1]
             tried: set[str] = set()
             has_resolved, redirects, wait = False, 0, 0.0
@@ -258,7 +257,7 @@ class Calls:
                     break
                 address = queue.pop(0)
                 tried.add(address)
-                seconds = min(left, patience)
+                seconds = min(left, max(patience, left / 2) if is_slow_query else patience)
                 answer_ms = int(max(seconds - ANSWER_MARGIN, seconds / 2) * 1000) or 1
                 request = wire.message(f"raft.v1.{method}Request")(
                     cluster_id=self._cluster, timeout_ms=answer_ms, **fields
