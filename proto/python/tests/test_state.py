@@ -824,6 +824,30 @@ def test_an_author_is_warned_of_what_differs_between_nodes():
     )
 
 
+def test_an_author_is_warned_of_values_of_the_class_that_no_snapshot_has():
+    class Hiding(Replicated):
+        ids = iter(range(9))
+        settings, constant = Key([], 1), Key("a", 1)
+        price = functools.cache(lambda self: 1)
+        total = property(price)
+        count = query(lambda self: 1)
+
+    with pytest.warns(UserWarning) as caught:
+        Memory(Hiding)
+    assert [str(it.message).split()[0].split(".")[-1] for it in caught] == ["ids", "settings", "price", "total"]
+
+
+def test_an_author_is_told_once_that_the_state_is_too_large_for_state_hash(capfd):
+    class Large(Replicated):
+        @query
+        def state_hash(self):
+            return "x" * replicated.RESULT_BYTES_MAX
+
+    large = Memory(Large)
+    assert [large.state_hash(), large.state_hash()] == [None, None]
+    assert capfd.readouterr().err.count("state_hash fails: the result has") == 1
+
+
 def test_names_of_the_package_are_refused():
     public = {name for kind in (Replicated, ReplicatedSQLite, Remote) for name in [*dir(kind), "db"]}
     assert replicated.RESERVED == {name for name in public if name[0] != "_"}

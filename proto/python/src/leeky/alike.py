@@ -6,6 +6,7 @@ nothing is refused. ``raft-client check`` tries the program.
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import dis
 import os
@@ -19,6 +20,8 @@ from functools import cache
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from .state import is_mutable
+
 _ANOTHER_EACH_TIME = {
     *(time.time, time.time_ns, time.monotonic, time.monotonic_ns),
     *(datetime.datetime.now, datetime.datetime.today, datetime.date.today),
@@ -29,7 +32,12 @@ _ANOTHER_EACH_TIME = {
 
 @cache
 def warn(program: Any) -> None:
-    """Look at all methods of a program but its queries, and at the functions of its module that they use."""
+    """Look at a program's class values, its methods but the queries, and the module's functions that they use."""
+    for kind in program.__mro__:
+        for name, value in vars(kind).items():
+            if _changes_unnoticed(value.fget if isinstance(value, property) else value):
+                fault = "can keep values that no snapshot has. If they matter, keep them in an attribute of self"
+                warnings.warn(f"{kind.__qualname__}.{name} {fault}", stacklevel=1)
     functions = [
         function
         for kind in program.__mro__
@@ -54,6 +62,14 @@ def warn(program: Any) -> None:
                 continue
             place = function.__code__.co_filename, line
             warnings.warn_explicit(f"{function.__qualname__} {fault}", UserWarning, *place, function.__module__)
+
+
+def _changes_unnoticed(value: Any) -> bool:
+    """Whether a value of a class can change, although the package takes it for a constant."""
+    if dataclasses.is_dataclass(type(value)) and not is_mutable(value):
+        parts = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+        return any(map(is_mutable, parts))
+    return isinstance(value, Iterator) or hasattr(type(value), "cache_info")
 
 
 def _part(holder: Any, name: str) -> Any:

@@ -10,6 +10,7 @@ import math
 import os
 import signal
 import struct
+import sys
 import threading
 import time
 import traceback
@@ -206,6 +207,9 @@ class Machine(ABC):
     def state_hash(self) -> int | None:
         """A hash of what the query ``state_hash`` answers, by which the nodes compare their states."""
         kind, said = self.query(b'["state_hash"]', "the query state_hash")
+        if kind != OK and "state_hash" not in self._failing:
+            self._failing.add("state_hash")
+            print(f"leeky: the nodes compare no states while state_hash fails: {said.decode()}", file=sys.stderr)
         return int.from_bytes(hashlib.sha256(said).digest()[:8], "big") if kind == OK else None
 
     def _perform(

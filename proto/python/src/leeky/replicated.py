@@ -66,7 +66,9 @@ def timer(*, at: Callable[[Any], float | None], since: int = 1) -> Callable[[Met
 
     ``at`` reads from the state at which :attr:`Replicated.log_time` there is something to do next; ``None``: never. All
     nodes run the method at the same place in the log: before the first command that comes at that time or later. It
-    runs again and again until ``at`` names a later time, so it may do a part of what is due.
+    runs once before each entry until ``at`` names a later time. If it does only a part of what is due, or raises an
+    exception, the command still runs. All ``at`` functions are asked before the first timer runs: if another timer can
+    cancel the work, check that in the method.
 
     Add one to a program that is in use with ``@timer(at=..., since=2)``: see :attr:`Replicated.program_versions`.
     """

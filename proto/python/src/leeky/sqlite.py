@@ -47,6 +47,7 @@ class ReplicatedSQLite(Replicated):
     is a transaction, and an exception takes it back, so there is no ``BEGIN`` and no ``COMMIT`` in it. Foreign keys are
     enforced, and rows are of :class:`sqlite3.Row`. ``random()``, ``datetime('now')``, ``CURRENT_TIMESTAMP`` and their
     like answer from :attr:`~Replicated.random` and :attr:`~Replicated.now`, in defaults and triggers as well.
+    While ``schema`` runs, the date is in 1970, and random numbers are the same in every cluster.
 
     Unlike in plain ``sqlite3``, ``with self.db`` takes nothing back, and the last statement of a script needs its
     semicolon if a ``--`` comment follows.
