@@ -27,6 +27,15 @@ groups:
           summary: The log or the disk of the leader, {{ $labels.instance }}, is full. Writes are refused, or soon will be.
           description: Free some space on the disk. If the log is full, let your program take snapshots, or raise MaxLogBytes.
 
+      # Followers with full disks still answer heartbeats, so the leader stays, and serves reads.
+      - alert: LeekyWritesNotCommitted
+        expr: leeky_raft_is_leader == 1 and leeky_raft_commit_index < leeky_raft_last_index offset 1m
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The leader, {{ $labels.instance }}, commits no writes, because too few voters store them.
+          description: Start the nodes that do not run, and free some space on full disks. `raft-client status` names them.
+
       # The file store refuses files long before the log lacks room. Its figures can be a minute old.
       # This rule and the next take the median, because a node that is cut off keeps its old value.
       - alert: LeekyUploadsRefused

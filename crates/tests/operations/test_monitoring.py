@@ -67,6 +67,14 @@ class Cluster:
         program.chmod(0o755)
         return self.up("--run", program, **settings)
 
+    def start_on_small_disk(self, node, size):
+        if attempt("unshare", "--map-root-user", "--mount", "true").returncode != 0:
+            pytest.skip("this user may not make a namespace, and so no small disk")
+        # Only the node sees the small disk. It covers the data directory, which the shell still reads as `.`.
+        move = f'cd "$0" && mount -t tmpfs -o size={size} tmpfs "$0" && cp -a . "$0" && exec "$1" start {node}'
+        data = self.folder / f"node-{node}" / "data"
+        run("unshare", "--map-root-user", "--mount", "sh", "-c", move, data, SCRIPT, env=self.environment)
+
     def store_file(self):
         endpoints = {**self.environment, "RAFT_ENDPOINTS": f"{self.network}.1"}
         run(PROGRAMS / "defish", "put", REPOSITORY / "README.md", "pages/README.md", env=endpoints)
@@ -85,6 +93,7 @@ class Cluster:
         def is_settled(it):
             return (
                 it.all("leeky_raft_applied_index") == it.all("leeky_raft_commit_index")
+                and has_committed_all(it)
                 and sum(it.all("leeky_raft_is_leader")) == 1
                 and it.all("leeky_raft_has_leader").count(0) == without_leader
             )
@@ -126,6 +135,10 @@ def cluster(tmp_path_factory):
     yield cluster
     print(cluster.attempt("status").stdout)  # pytest shows this if the test has failed
     cluster.run("down")
+
+
+def has_committed_all(scrape):
+    return max(scrape.all("leeky_raft_commit_index"), default=0) == max(scrape.all("leeky_raft_last_index"), default=0)
 
 
 def two_have_an_alarm(scrape):
@@ -247,7 +260,7 @@ def test_an_entry_at_which_all_state_machines_end(cluster):
 
     def is_stuck(it):
         pairs = zip(it.all("leeky_raft_applied_index"), it.all("leeky_raft_commit_index"), strict=True)
-        return all(applied < committed for applied, committed in pairs)
+        return all(applied < committed for applied, committed in pairs) and has_committed_all(it)
 
     expect_alarms([well, Phase(3 * MINUTE, cluster.when("stuck nodes", is_stuck))], "LeekyClusterDown")
 
@@ -269,17 +282,26 @@ def test_a_full_log(cluster):
 
 @pytest.mark.parametrize("size, further_alarms", [("900m", []), ("120m", ["LeekyNoRoomForWrites"])])
 def test_a_leader_with_a_small_disk(cluster, size, further_alarms):
-    if attempt("unshare", "--map-root-user", "--mount", "true").returncode != 0:
-        pytest.skip("this user may not make a namespace, and so no small disk")
     well = cluster.up()
     cluster.run("stop", 3)
-    # Only the node sees the small disk. It covers the data directory, which the shell still reads as `.`.
-    move = f'cd "$0" && mount -t tmpfs -o size={size} tmpfs "$0" && cp -a . "$0" && exec "$1" start 3'
-    data = cluster.folder / "node-3" / "data"
-    run("unshare", "--map-root-user", "--mount", "sh", "-c", move, data, SCRIPT, env=cluster.environment)
+    cluster.start_on_small_disk(3, size)
     cluster.when_well()
     cluster.lead_from(3)
     expect_alarms([well, Phase(LONG, cluster.when_well())], "LeekyDiskNearlyFull", *further_alarms)
+
+
+def test_a_leader_whose_last_follower_is_full(cluster):
+    well = cluster.up()
+    cluster.run("kill", 3)
+    cluster.start_on_small_disk(3, "120m")
+    cluster.when_well()
+    cluster.lead_from(1)
+    process = (cluster.folder / "node-3/pids/raft").read_text().split()[0]
+    attempt("dd", "if=/dev/zero", f"of=/proc/{process}/root{cluster.folder}/node-3/data/filler", "bs=1M", "count=120")
+    cluster.run("kill", 2)
+    until("a write that fails", lambda: cluster.attempt("client", "PUT", "key", "x" * 100_000).returncode)
+    stuck = cluster.when("a leader", lambda it: it.all("leeky_raft_is_leader") == [1, 0])
+    expect_alarms([well, Phase(150, stuck)], "LeekyWritesNotCommitted")
 
 
 def test_a_node_that_starts_again_and_again(cluster):
