@@ -111,6 +111,7 @@ pub struct Stored {
 ///
 /// This is the state of one node, so it may be old: the node may be behind or cut off, and after a crash its state goes back to the last
 /// sync. To see all that was acknowledged, first send a query with `only_wait` to the `raft` of this node: see `proto/raft.proto`.
+/// After each start of this process, that node must first have answered an ordinary query.
 ///
 /// If a value cannot be read, the SDK ends with that error at the next entry of the log, as it does if a command finds the damage.
 #[derive(Clone)]
