@@ -2,9 +2,11 @@
 //! answered. The daemon and the simulator both use it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::configuration::{Configuration, Configurations};
 use crate::entry::{Entry, Payload};
@@ -41,6 +43,9 @@ pub enum Height {
     /// The state machine has applied more than this log holds: it must wait until the log has caught up.
     BeyondLog,
 }
+
+/// A replay is checked against the outcomes of at most so many entries, the newest ones. Each takes four bytes.
+const MAX_CHECKSUMS: usize = 1_000_000;
 
 /// Most batches that are remembered as failed. If there are more, the first two are joined to one, with all
 /// entries between them.
@@ -94,6 +99,8 @@ pub struct ApplyState {
     admitted: BTreeMap<Index, (Decision, Noted)>,
     /// The state machine has answered all entries up to here, and the outcomes are in the table.
     pub recorded: Index,
+    /// A checksum of the outcome of each recent entry, from `recorded` backwards. `None`: no command ran, or its outcome is unknown.
+    checksums: VecDeque<Option<NonZeroU32>>,
     /// What other nodes are told of the entry at `recorded` (rule: deviating state).
     pub latest: Noted,
     /// Entries that were executed here before an order to skip them came.
@@ -186,6 +193,7 @@ impl ApplyState {
         if index > self.base && index <= self.recorded {
             self.commands.drain(..=self.offset_of(index));
             self.in_force.forget_before(index);
+            self.checksums.truncate((self.recorded - index) as usize);
             self.base = index;
         }
     }
@@ -361,6 +369,13 @@ impl ApplyState {
         }
     }
 
+    /// Whether the command at `index` has run before, and is known to have had another outcome then (rule: checked replay).
+    pub fn had_other_outcome(&self, index: Index, outcome: &Outcome) -> bool {
+        let age = self.recorded.checked_sub(index);
+        let first = age.and_then(|age| *self.checksums.get(age as usize)?);
+        first.is_some_and(|first| checksum(outcome).is_some_and(|second| second != first))
+    }
+
     /// Takes the outcome that the state machine has returned for the entry at `position`, keeps it in the session table for
     /// retries, and returns the answer for the client. None if an outcome of this entry was recorded before: entries are sent
     /// again to a state machine that has restarted.
@@ -370,6 +385,8 @@ impl ApplyState {
             return None;
         }
         self.recorded = index;
+        self.checksums.truncate(MAX_CHECKSUMS - 1);
+        self.checksums.push_front(None);
         // The decision whether to run the entry was made when it was sent.
         let (decision, fingerprint) = self.admitted.remove(&index)?;
         // The caller reads the fingerprint of the last recorded entry from here, to compare it with other nodes.
@@ -391,9 +408,16 @@ impl ApplyState {
                 (session, sequence)
             }
         };
+        self.checksums[0] = checksum(&outcome);
         self.table.record(index, session, sequence, outcome.clone());
         Some(Answer::Outcome(position, outcome))
     }
+}
+
+/// `None`: the state machine has forgotten the outcome.
+fn checksum(outcome: &Outcome) -> Option<NonZeroU32> {
+    let hash = xxh3_64_with_seed(outcome.compared_data(), outcome.kind.code().into());
+    NonZeroU32::new(hash as u32 | 1).filter(|_| outcome.kind != OutcomeKind::AlreadyApplied)
 }
 
 #[cfg(test)]
@@ -581,6 +605,31 @@ mod tests {
         let (sent, _) = state.admit(vec![command(4, 1, 1)]);
         let answer = state.record(sent[0].position, said("third")).unwrap();
         assert_eq!(answer, Answer::Outcome(sent[0].position, said("first")));
+    }
+
+    #[test]
+    fn a_replay_may_differ_only_in_error_texts_and_forgotten_outcomes() {
+        let rejected = |text| Outcome {
+            kind: OutcomeKind::Rejected,
+            ..said(text)
+        };
+        let mut state = ApplyState::default();
+        let mut log = vec![register(1)];
+        log.extend((2..=4).map(|index| command(index, 0, 0)));
+        let outcomes = [said(""), said("a"), rejected("a"), Outcome::forgotten()];
+        for (sent, outcome) in state.admit(log).0.iter().zip(outcomes) {
+            state.record(sent.position, outcome);
+        }
+        for base in [0, 1] {
+            state.forget_up_to(base);
+            let differing = |outcome| {
+                Vec::from_iter((1..=5).filter(|it| state.had_other_outcome(*it, &outcome)))
+            };
+            assert_eq!(differing(said("a")), [3]);
+            assert_eq!(differing(said("")), [2, 3]);
+            assert_eq!(differing(rejected("b")), [2]);
+            assert!(differing(Outcome::forgotten()).is_empty());
+        }
     }
 
     #[test]

@@ -160,7 +160,7 @@ impl OutcomeHistory {
         &self.program
     }
 
-    /// How often the history has begun anew.
+    /// How often the history has begun anew, or a replay has changed it. Earlier comparisons no longer count then.
     pub fn beginnings(&self) -> u64 {
         self.beginnings
     }
@@ -186,9 +186,7 @@ impl OutcomeHistory {
         if !is_next || kind == Some(OutcomeKind::AlreadyApplied) {
             return self.begin(index, chain);
         }
-        // Error texts are not hashed, because they may differ between releases.
-        let is_success = kind == Some(OutcomeKind::Ok);
-        let hashed_data = if is_success { data } else { &[] };
+        let hashed_data = outcome.map_or(&[][..], Outcome::compared_data);
         let kind = kind.map_or(0, OutcomeKind::code);
         let hash = xxh3_64_with_seed(hashed_data, fingerprint.hash ^ u64::from(kind));
         let mut step = Step {
@@ -224,8 +222,13 @@ impl OutcomeHistory {
         if self.newest() == Some(index)
             && let Some(step) = self.steps.back_mut()
         {
-            step.state = hash.map_or(0, |hash| xxh3_64(&hash.to_be_bytes()) | 1);
-            step.timer = timer_ms.saturating_add(1);
+            let state = hash.map_or(0, |hash| xxh3_64(&hash.to_be_bytes()) | 1);
+            let timer = timer_ms.saturating_add(1);
+            // A restarted state machine has run the entries again, and has come to another state (rule: checked replay).
+            if step.timer != 0 && (step.state, step.timer) != (state, timer) {
+                self.beginnings += 1;
+            }
+            (step.state, step.timer) = (state, timer);
         }
     }
 

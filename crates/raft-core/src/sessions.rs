@@ -82,6 +82,14 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    /// The data that every run of the command must give. Error texts are for people, and may differ between programs.
+    pub(crate) fn compared_data(&self) -> &[u8] {
+        match self.kind {
+            OutcomeKind::Ok => &self.data,
+            _ => &[],
+        }
+    }
+
     /// Of an entry that is left out by an operator's order (rule: skipped entry).
     pub fn skipped(index: Index) -> Outcome {
         let sentence = format!("entry {index} was skipped by an operator: it was not applied");
@@ -203,12 +211,7 @@ impl Chain {
         link[..8].copy_from_slice(&self.hash.to_be_bytes());
         link[8..16].copy_from_slice(&index.to_be_bytes());
         link[16] = outcome.kind.code();
-        // Sentences are for people, and may differ between programs.
-        let data: &[u8] = match outcome.kind {
-            OutcomeKind::Ok => &outcome.data,
-            _ => &[],
-        };
-        self.hash = xxh3_64_with_seed(data, xxh3_64(&link));
+        self.hash = xxh3_64_with_seed(outcome.compared_data(), xxh3_64(&link));
     }
 }
 

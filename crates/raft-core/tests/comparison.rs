@@ -250,3 +250,12 @@ fn a_trail_begins_anew_behind_a_gap() {
     assert!(history.mark(105, 106).entries.is_some());
     assert_eq!(history.beginnings(), 2);
 }
+
+#[test]
+fn a_replay_that_ends_in_another_state_is_compared_again() {
+    let mut history = history(1000, 0, 0);
+    for (hash, timer_ms, beginnings) in [(7, 0, 1), (7, 0, 1), (8, 0, 2), (8, 5, 3)] {
+        history.note_state(100, Some(hash), timer_ms);
+        assert_eq!(history.beginnings(), beginnings);
+    }
+}

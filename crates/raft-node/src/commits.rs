@@ -237,6 +237,10 @@ pub struct Commits {
     diverged_up_to: Option<Index>,
     /// When the state was last found to be wrong, and how often in a row.
     last_divergence: (Time, u32),
+    /// A replay has given another outcome, so the recorded ones do not describe this state (rule: checked replay).
+    must_record_again: bool,
+    /// The highest entry that was ever recorded. It stays when the apply state begins anew.
+    ran_up_to: Index,
 }
 
 enum Stage {
@@ -288,6 +292,8 @@ impl Commits {
             beyond_log: Position::ZERO, // Set if the state machine has applied more than the log holds.
             diverged_up_to: None, // Set if the state is found to differ from that of the majority.
             last_divergence: (Time(0), 0), // (when, how often in a row) the state was found to differ.
+            must_record_again: false,
+            ran_up_to: 0,
         }
     }
 
@@ -376,6 +382,10 @@ impl Commits {
     /// `apply_state` holds the table of client sessions, as of the entry `recorded`. The table is updated entry by entry, so the
     /// log must hold the entries after `recorded`.
     fn prepare_connection(&mut self, log: &impl Log) -> Next {
+        // Begin as after a restart of the node. The state machine then reports its present outcomes, and the nodes compare those.
+        if std::mem::take(&mut self.must_record_again) {
+            self.apply_state = ApplyState::default();
+        }
         let snapshot = log.newest().map(|newest| newest.position);
         let recorded = self.apply_state.recorded;
         // The snapshot is newer than the table, as after a restart or after a snapshot was installed. Load the table from it
@@ -401,6 +411,7 @@ impl Commits {
 
     /// The host has read the sessions of a snapshot. `apply_state` begins after it.
     pub fn take_up(&mut self, apply_state: ApplyState) {
+        self.ran_up_to = self.ran_up_to.max(apply_state.recorded);
         self.apply_state = apply_state;
         self.stage = Stage::Closed { until: Time(0) };
     }
@@ -574,7 +585,7 @@ impl Commits {
         let in_a_row = now < last_found_at + pause_before_replacement(times) + longest_pause;
         let times = if in_a_row { times + 1 } else { 1 };
         self.last_divergence = (now, times);
-        self.diverged_up_to = Some(self.apply_state.recorded);
+        self.diverged_up_to = Some(self.ran_up_to);
         let pause = pause_before_replacement(times).as_secs();
         let sentence = match times {
             1 => "its state is wrong".to_owned(),
@@ -583,7 +594,7 @@ impl Commits {
             ),
         };
         self.stage = Stage::Over(Over::Unusable(sentence));
-        self.apply_state.recorded
+        self.ran_up_to
     }
 
     /// When this node last ended, its state was wrong up to the entry at `index`.
@@ -733,7 +744,7 @@ impl Commits {
     /// Called when the state machine has applied the batch in flight on the connection (`epoch`). `applied` is its applied index
     /// now, and `outcomes` has the result of each entry of the batch. The outcomes are stored in the client sessions, to answer
     /// retries. For each outcome that was not stored before, `answer_with` is called with the answer for the client, and with the
-    /// sessions as they are just after that entry.
+    /// sessions as they are just after that entry. An outcome that differs from the stored one ends the connection.
     pub fn applied(
         &mut self,
         applied: Index,
@@ -748,11 +759,21 @@ impl Commits {
         if test_injects_bug!(BatchesOverlap) && epoch.in_flight.len() > 1 {
             epoch.next_index -= 1;
         }
-        for (position, outcome) in epoch.in_flight.drain(..).zip(outcomes) {
+        for (&position, outcome) in epoch.in_flight.iter().zip(outcomes) {
+            if self.apply_state.had_other_outcome(position.index, &outcome) {
+                self.must_record_again = true;
+                return self.over(Over::Ended(format!(
+                    "it ran entry {} again, and gave another answer than the first time. The program has changed, restores \
+                     snapshots wrongly, or uses something besides the entries. It will be compared with the other nodes",
+                    position.index
+                )));
+            }
             if let Some(answer) = self.apply_state.record(position, outcome) {
                 answer_with(&self.apply_state, position, answer);
             }
         }
+        self.ran_up_to = self.ran_up_to.max(self.apply_state.recorded);
+        epoch.in_flight.clear();
         epoch.applied = applied;
         epoch.check_snapshot = true; // A snapshot may be due now.
         // Forget the commit index, so that no batch follows until the caller reports the index again. This gives the caller a
@@ -804,7 +825,7 @@ impl Commits {
             return Some("it has no command, so something else fails, such as a timer");
         }
         // Nodes that restart would drop this command, and the others would keep it.
-        let has_run = index <= self.apply_state.recorded.max(epoch.applied);
+        let has_run = index <= self.ran_up_to.max(epoch.applied);
         has_run.then_some("its command has run before, and a client may have its result")
     }
 

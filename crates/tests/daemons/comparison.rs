@@ -194,6 +194,23 @@ fn a_follower_that_went_astray_answers_no_more_and_goes_on_voting() {
     assert!(alarms.is_empty(), "{alarms:?}");
 }
 
+/// The first program differs in its outcomes, and the second only in its state.
+#[test]
+fn a_replay_that_goes_wrong_is_found_though_nobody_writes() {
+    for start in [Three::start, || Three::of(Silent::new)] {
+        let three = start();
+        let leader = leader_of(&three.cluster);
+        let astray = three.others(leader)[0];
+        let index = three.cluster.put(leader, "abc").unwrap().index;
+        three.cluster.wait_for_applied(&[astray], index, SOON);
+        // The nodes compare the first run meanwhile. Nothing shows that from outside.
+        std::thread::sleep(ALARMED);
+        three.drift(astray, 1);
+        three.machines[astray - 1].end_life();
+        three.alarm(astray, ASTRAY);
+    }
+}
+
 #[test]
 fn a_timer_that_differs_is_found() {
     let three = Three::of(Sleeping);

@@ -289,6 +289,32 @@ fn a_replay_keeps_its_commands_when_a_snapshot_becomes_complete() {
 }
 
 #[test]
+fn a_replay_with_another_outcome_is_recorded_again() {
+    let here = log(1, 3);
+    let mut commits = begun(&here);
+    apply(&mut commits, (1, 3));
+    restart(&mut commits, &here, 0);
+    commits.admit(entries(1, 2));
+    let other = Outcome {
+        data: "z".into(),
+        ..done()
+    };
+    commits.applied(2, [done(), other], |_, _, _| ());
+    let next = commits.next(Time(0), &here);
+    assert!(
+        matches!(&next, Next::Close(Over::Ended(why)) if why.contains("entry 2 again")),
+        "{next:?}"
+    );
+    restart(&mut commits, &here, 2);
+    assert_eq!(batch(&mut commits, Time(0), &here, 2), (1, 2));
+    apply(&mut commits, (1, 2));
+    // The node still knows that entry 3 has run.
+    die_over(&mut commits, (3, 3));
+    assert!(commits.failing_entry.why_not_skip.is_some());
+    assert_eq!(commits.went_astray(Time(0)), 3);
+}
+
+#[test]
 fn only_a_backup_ends_the_pause_after_a_failed_snapshot() {
     let (here, room) = (log(1, 100), LogRoom::UNLIMITED);
     let mut taking = Taking::new(500_000, 2_000);

@@ -290,6 +290,8 @@ impl Apply {
             history.run_by(&title);
             history.begin(apply_state.recorded, apply_state.table.chain());
         }
+        // The apply state may have begun anew.
+        self.publish(|_| ());
         self.shared.machine.send_modify(|machine| {
             self.awaits_comparison = machine.quarantine.is_some();
             machine.epoch = connection.epoch;
