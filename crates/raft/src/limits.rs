@@ -359,7 +359,7 @@ pub const STOP_GRACE: Duration = Duration::from_secs(20);
 /// A daemon that leaves the cluster on SIGTERM waits for so long for the leader's decision (rule: graceful leave).
 pub const LEAVE_DEADLINE: Duration = Duration::from_secs(20);
 
-/// A daemon that stops gives the last answers to clients so long to leave.
+/// A daemon that ends waits so long for writes that are under way, and as long again for the last answers to leave.
 pub const LAST_ANSWERS: Duration = Duration::from_millis(50);
 
 /// Once the daemon stops, open calls and goodbyes may take so long.

@@ -412,6 +412,7 @@ impl Daemon {
             taken_out::write(shared.config.clone(), shared.id).await?;
             tokio::time::sleep(FAREWELL).await;
         }
+        clients.tell_waiting_clients().await;
         server.abort();
         web.abort();
         Ok(ending)
@@ -452,8 +453,8 @@ impl Daemon {
     }
 
     /// The graceful shutdown after a signal. If `LeaveOnTerminate` is set, the node leaves the cluster for good. Otherwise it tells
-    /// the leader that it stops for a while; a leader first transfers its leadership. Then it stops the Raft core, and answers the
-    /// waiting clients. Returns how the daemon ends.
+    /// the leader that it stops for a while; a leader first transfers its leadership. Then it stops the Raft core. Returns how the
+    /// daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
         self.clients.prepare_to_stop();
@@ -472,7 +473,6 @@ impl Daemon {
         // The driver is the task that owns the core. It takes up to `FAREWELL` to close the streams to the peers, so wait longer.
         let driver_stopped = self.shared.ask_driver(|done| Ask::Stop { done });
         let _ = tokio::time::timeout(FAREWELL * 2, driver_stopped).await;
-        self.clients.tell_waiting_clients().await;
         // Gives the clients' watch streams time to end.
         self.clients.wait_for_watches().await;
         // A node that has left takes a new id at its next start.

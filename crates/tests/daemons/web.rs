@@ -526,6 +526,32 @@ fn tools_that_repeat_by_themselves_do_no_harm() {
     );
 }
 
+/// Rule: tools that repeat. A proxy would repeat the write if the connection just broke.
+#[test]
+fn a_follower_that_stops_answers_the_writes_that_it_has_forwarded() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_RPC_TIMEOUT", "60000");
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    cluster.wait_until_idle(SOON);
+    let leader = leader_of(&cluster);
+    let follower = leader % 3 + 1;
+    for node in cluster.numbers() {
+        cluster.signal_process(node, Process::StateMachine, Signal::STOP);
+    }
+    let before = cluster.status(leader).unwrap().last_index;
+    let mut http = Http::connect(cluster.address(follower));
+    http.send("POST /v1/entry HTTP/1.1\r\nHost: localhost\r\nContent-Length: 6\r\n\r\nINCR n");
+    cluster.eventually("it is in the log", SOON, |cluster| {
+        (cluster.status(leader)?.last_index > before).then_some(())
+    });
+    cluster.terminate(follower, Process::Raft, SOON);
+    assert_eq!(
+        http.answer().refusal(),
+        refusal(424, "OUTCOME_UNKNOWN", "unknown")
+    );
+}
+
 /// As programs for gRPC say how long they wait, `stub.PutEntry(request, timeout=60)`: in a header, and not in the message.
 fn within<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);

@@ -25,7 +25,7 @@ use wire::status::{detail_of, kind_status};
 
 use crate::convert;
 use crate::limits::{
-    CONNECT_DEADLINE, FORWARD_RETRY, MAX_MESSAGE_BYTES, MAX_PEERS, RETRY_AFTER_MS,
+    CONNECT_DEADLINE, FORWARD_RETRY, LAST_ANSWERS, MAX_MESSAGE_BYTES, MAX_PEERS, RETRY_AFTER_MS,
 };
 use crate::locked;
 use crate::net;
@@ -123,8 +123,9 @@ impl Forwarder {
     /// another node has forwarded the request, so it must not be forwarded again.
     ///
     /// # Errors
-    /// NO_LEADER at the deadline; NOT_LEADER at once for a request that was forwarded already.
+    /// NO_LEADER at the deadline, or if the daemon is stopping; NOT_LEADER at once for a request that was forwarded already.
     pub async fn route(&self, forwarded: bool, deadline: Instant) -> Result<Route, Status> {
+        self.refuse_if_stopping()?;
         let (role, leader) = {
             let core = self.shared.core.borrow();
             (core.role, core.leader)
@@ -175,6 +176,7 @@ impl Forwarder {
         };
         let retry = match connected {
             Ok(calls) => {
+                self.refuse_if_stopping()?;
                 let left = deadline.saturating_duration_since(Instant::now());
                 let left_ms = convert::millis_u32(left).max(1); // 0 would mean "not given".
                 let answer = tokio::select! {
@@ -187,6 +189,7 @@ impl Forwarder {
                     () = self.another_leader(leader), if if_broken != IfBroken::NoRetry => {
                         Err(Status::unavailable("another node leads now"))
                     }
+                    unknown = self.give_up_at_stop(), if if_broken == IfBroken::NoRetry => return Err(unknown),
                 };
                 match answer {
                     Ok(reply) => return Ok(Ok(reply)),
@@ -290,6 +293,26 @@ impl Forwarder {
             status.message()
         );
         Err(self.status(ErrorKind::OutcomeUnknown, &sentence))
+    }
+
+    /// A daemon that is stopping begins no call, because it may be gone before the answer.
+    fn refuse_if_stopping(&self) -> Result<(), Status> {
+        let is_stopping = *self.shared.stopping.borrow();
+        match is_stopping {
+            true => Err(self.status(
+                ErrorKind::NoLeader,
+                "this node is stopping, and did nothing: ask another one",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Resolves shortly before the daemon ends, with the error for a call that the leader has not answered (rule: tools that repeat).
+    async fn give_up_at_stop(&self) -> Status {
+        drop(self.shared.stopping.subscribe().wait_for(|it| *it).await);
+        tokio::time::sleep(LAST_ANSWERS).await;
+        let sentence = "this node is stopping, and has sent the request to the leader: it may or may not have been carried out";
+        self.status(ErrorKind::OutcomeUnknown, sentence)
     }
 
     /// Resolves when another leader is known.

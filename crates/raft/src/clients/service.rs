@@ -97,13 +97,14 @@ impl ClientService {
         self.is_about_to_stop.store(true, Relaxed);
     }
 
-    /// The daemon stops: tells every client that waits for an entry that the outcome is unknown. If the connection just
-    /// broke, many clients would take that for "unavailable" and send the entry again (rule: tools that repeat).
+    /// The daemon ends. It refuses new writes, gives the others a moment to finish, and tells the remaining clients that the outcome is
+    /// unknown. If the connection just broke, many would take that for "unavailable" and send the entry again (rule: tools that repeat).
     pub async fn tell_waiting_clients(&self) {
-        if !self.shared.waiters.is_empty() {
-            self.shared.waiters.passed(MAX_INDEX);
-            tokio::time::sleep(LAST_ANSWERS).await;
-        }
+        // The `Forwarder` watches this flag.
+        self.shared.stopping.send_replace(true);
+        tokio::time::sleep(LAST_ANSWERS).await;
+        self.shared.waiters.passed(MAX_INDEX);
+        tokio::time::sleep(LAST_ANSWERS).await;
     }
 
     /// The daemon stops, and so all watches end. Waits a moment until their clients know it.

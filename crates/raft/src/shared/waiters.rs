@@ -57,10 +57,6 @@ impl Waiters {
     pub fn stepped_down(&self, committed: Index) {
         unknown(locked(&self.waiting).stepped_down(committed));
     }
-
-    pub fn is_empty(&self) -> bool {
-        locked(&self.waiting).is_empty()
-    }
 }
 
 /// What the requests for the entries of a batch are to be told.
