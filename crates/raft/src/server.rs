@@ -362,7 +362,7 @@ impl Daemon {
     /// says so, however long that takes: the next start might not get the proof again, and would vote (rule: receipts).
     async fn wait_until_it_may_end(&self) -> Option<Ending> {
         let ending = self.shared.wait_for_ending().await;
-        while self.shared.receipts.lost.get().is_some() && !self.disk.renew_witness().await {
+        while self.shared.proof_of_loss().is_some() && !self.disk.renew_witness().await {
             tokio::time::sleep(WITNESS_INTERVAL).await;
         }
         ending

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use config::Config;
 use prost::Message as _;
+use raft_core::receipts::Receipts;
 use raft_core::receipts::{Book, Secret};
 use raft_core::{
     Agreement, Boot, ClusterId, Configuration, Ended, Format, Index, NodeId, OutcomeHistory,
@@ -528,20 +529,37 @@ impl DaemonState {
 
     /// Another node shows what this one has `told` it before. If the disk has less now, the daemon ends, and writes that into
     /// the witness. Started again, it waits like any node that has lost its log (rules: receipts; lost memory).
-    ///
-    /// If this node takes part in a recovery, it goes on. It promises nothing any more, and its log may be the best one left.
     pub fn check_receipts(&self, told: Option<&pb::Receipts>) {
         let told = convert::from_receipts(told);
         let claim = self.core.borrow().claim;
-        let lost = self.receipts.secret.lost(&told, self.boot, claim);
-        if let Some(lost) = lost.filter(|_| self.recovery_promise().is_none()) {
+        if let Some(lost) = self.receipts.secret.lost(&told, self.boot, claim) {
             let _ = self.receipts.lost.set(lost);
-            self.end(Ending::Again(format!(
-                "the disk of node {} was put back to an older state: it has lost votes, or entries that it had \
-                 acknowledged",
-                self.id
-            )));
+            self.end_if_data_is_lost();
         }
+    }
+
+    /// What a peer has proved to be missing on this disk. It does not count while this node takes part in a recovery: the node does
+    /// not vote then, and its log may be the best one left.
+    pub fn proof_of_loss(&self) -> Option<Receipts> {
+        let lost = self.receipts.lost.get().copied();
+        lost.filter(|_| self.recovery_promise().is_none())
+    }
+
+    /// Ends the daemon if there is a [proof of loss](Self::proof_of_loss), and says whether there is.
+    pub fn end_if_data_is_lost(&self) -> bool {
+        if self.proof_of_loss().is_none() {
+            return false;
+        }
+        let sentence = format!(
+            "the disk of node {} was put back to an older state: it has lost votes, or entries that it had acknowledged",
+            self.id
+        );
+        self.end(match self.log_cluster() {
+            Some(_) => Ending::Again(sentence),
+            // The disk is from before the node joined. It has no log to keep, and no witness that could hold the proof.
+            None => Ending::Retired(sentence),
+        });
+        true
     }
 
     /// `node` itself has sent these receipts.

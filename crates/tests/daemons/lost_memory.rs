@@ -223,6 +223,26 @@ fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
 }
 
 #[test]
+fn a_disk_from_before_the_node_joined_gets_a_new_id() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "2000");
+    cluster.start(3);
+    let before = id(&cluster, 3);
+    cluster.kill(3);
+    let (data, aside) = (cluster.node(3).data.clone(), cluster.folder().join("aside"));
+    copy(&data, &aside);
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    cluster.put(1, "PUT precious acknowledged").unwrap();
+    cluster.kill(3);
+    std::fs::remove_dir_all(&data).unwrap();
+    copy(&aside, &data);
+    cluster.start(3);
+    is_whole_again(&mut cluster, "the disk without a log");
+    assert_ne!(id(&cluster, 3), before);
+}
+
+#[test]
 fn the_addresses_of_many_former_nodes_do_not_hide_the_present_ones() {
     let mut cluster = written(3);
     cluster.kill(1);

@@ -351,6 +351,10 @@ async fn execute_step(
             // Then a record is stored that keeps this node in the old cluster even if the new one appears.
             let withdrawn = request.source_is_gone.then(|| withdrawn(shared, &promised));
             store(shared, withdrawn).await?;
+            // The proof may have come while the node stood aside. Then it must not vote again (rule: receipts).
+            if shared.end_if_data_is_lost() {
+                return Err(stopping_after_step());
+            }
             let told = shared.tell_core(Input::StandAside(false)).await;
             told.ok_or_else(stopping_after_step)?;
         }

@@ -117,7 +117,8 @@ impl Disk {
                         shared.brief_alarm(READ_ALARM, Some(sentence))
                     }
                     _ => {
-                        let advice = "Check this disk, and restart this node when the other voters run and are up to date";
+                        let advice = "Check this disk, and restart this node when the other voters run and are up to date. If the disk \
+                                      keeps refusing the read, the node will not start: replace the disk";
                         shared.alarm(DAMAGE_ALARM, Some(format!("{sentence}. {advice}")));
                     }
                 }
@@ -168,8 +169,8 @@ impl Disk {
     pub async fn renew_witness(&self) -> bool {
         let (witness, data) = (self.witness.clone(), self.shared.config.data_dir.clone());
         // `lost` is set if a peer has proved that this disk has lost acknowledged data. Record that in the witness for the next start.
-        if let Some(lost) = self.shared.receipts.lost.get() {
-            witness.remember(*lost);
+        if let Some(lost) = self.shared.proof_of_loss() {
+            witness.remember(lost);
         }
         let renewed = wire::task::spawn_blocking(move || {
             // This creates the folder again if somebody has removed it.

@@ -152,7 +152,9 @@ mod tests {
             shared.check_receipts(convert::receipts(told).as_ref());
             let looks_again = matches!(*shared.ending.borrow(), Some(Ending::Again(_)));
             assert_eq!(looks_again, !takes_part);
-            assert_eq!(shared.receipts.lost.get().is_some(), !takes_part);
+            assert_eq!(shared.proof_of_loss().is_some(), !takes_part);
+            *locked(&shared.others.recovery) = None;
+            assert!(shared.end_if_data_is_lost(), "the promise was withdrawn");
         }
     }
 }
