@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Configuration, NodeId, Position};
-use raft_disk::KEEP_FILES;
 use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
+use raft_disk::{KEEP_FILES, QUARANTINE_FILE};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{ErrorKind, NodeReference, RecoverReply, RecoverRequest, RecoverStep};
@@ -120,6 +121,7 @@ impl NodeLog {
             cluster_id: wire::id_bytes(stopped.cluster_id.0),
             snapshot_index: stopped.snapshot_index,
             members: members.map(reference).collect(),
+            state_differs: Path::new(&stopped.path()).join(QUARANTINE_FILE).exists(),
             ..RecoverReply::default()
         };
         // Before it stopped, the node may have agreed to an earlier recovery attempt. `successor` is the id of that attempt's new
@@ -408,6 +410,9 @@ impl Survivors {
                 log.name(),
                 log.reply.snapshot_index,
             );
+            if log.reply.state_differs {
+                text += "    Beware: its state was found to differ from that of the others. Prefer another node, if one is left\n";
+            }
         }
         // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {

@@ -238,6 +238,10 @@ pub use thread::{
     SubmitError,
 };
 
+/// This file is in the folder of the log while the node's state differs from that of the others, and moves aside with it when the node
+/// takes another id. It names the cluster, and the last entry whose outcome may be wrong.
+pub const QUARANTINE_FILE: &str = "astray";
+
 /// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
 /// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.
 pub const KEEP_FILES: &str = "Whenever you empty a data directory, keep the folder `files` of the file store. Move the rest elsewhere, and \

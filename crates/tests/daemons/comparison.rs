@@ -155,6 +155,17 @@ impl Three {
             })
     }
 
+    /// Lets a node go astray, and waits until it has written that down.
+    fn quarantine(&self, astray: usize, leader: usize) {
+        self.drift(astray, 1);
+        self.cluster.put(leader, "abc").unwrap();
+        let mark = self.cluster.node(astray).data.join("raft/astray");
+        self.cluster
+            .eventually("it is written down", COMPARED, |_| {
+                mark.exists().then_some(())
+            });
+    }
+
     fn others(&self, number: usize) -> Vec<usize> {
         self.cluster.numbers().filter(|n| *n != number).collect()
     }
@@ -360,21 +371,49 @@ fn restart_in_quarantine(change_mark: fn(&std::path::Path)) {
     assert_eq!(first.data, "4", "its own state has 5");
 }
 
+#[test]
+fn no_recovery_begins_with_a_wrong_state_unnoticed() {
+    let mut three = Three::start();
+    let leader = leader_of(&three.cluster);
+    let [astray, other] = three.others(leader)[..] else {
+        panic!("three nodes")
+    };
+    three.quarantine(astray, leader);
+    let cluster = &mut three.cluster;
+    cluster.kill(leader);
+    cluster.kill(other);
+    let endpoint = cluster.address(astray).to_string();
+    let recover = |cluster: &Cluster, more: &[&str]| {
+        let output = cluster.raft_client(&[&["--endpoints", &endpoint, "recover"], more].concat());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    // The second time, the node starts with its promise.
+    for _ in 0..2 {
+        cluster.kill_process(astray, Process::Raft);
+        cluster.start_process(astray, Process::Raft);
+        cluster.eventually("it warns, and refuses", SOON, |cluster| {
+            let said = recover(cluster, &["--yes"]);
+            (said.contains("Beware: its state") && said.contains("no cluster was begun"))
+                .then_some(())
+        });
+    }
+    cluster.kill(astray);
+    let said = recover(
+        cluster,
+        &["--data", cluster.node(astray).data.to_str().unwrap()],
+    );
+    assert!(said.contains("Beware: its state"), "{said}");
+}
+
 /// Lets one node go astray. Then the two others stop, so it becomes the only voter. Returns that node.
 fn leave_a_wrong_state_alone(three: &mut Three) -> usize {
     let leader = leader_of(&three.cluster);
     let [astray, other] = three.others(leader)[..] else {
         panic!("three nodes")
     };
-    three.drift(astray, 1);
-    three.cluster.put(leader, "abc").unwrap();
-    let cluster = &mut three.cluster;
-    let mark = cluster.node(astray).data.join("raft/astray");
-    cluster.eventually("it is written down", COMPARED, |_| {
-        mark.exists().then_some(())
-    });
+    three.quarantine(astray, leader);
     for number in [other, leader] {
-        cluster.terminate(number, Process::Raft, SOON);
+        three.cluster.terminate(number, Process::Raft, SOON);
     }
     astray
 }

@@ -48,6 +48,7 @@ use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
 use crate::shared::{CallError, DaemonState, Ending, invalid};
+use crate::state_machine::quarantine;
 use crate::state_machine::snapshots::Snapshots;
 
 /// Name of the alarm while this node takes no part in its cluster.
@@ -376,6 +377,14 @@ async fn begin(
     if promised.stage != Stage::Promised {
         return Ok(());
     }
+    if shared.machine.borrow().quarantine.is_some() {
+        let sentence = format!(
+            "the state of this node may be wrong, so no cluster was begun. To use another survivor, run `raft-client recover \
+             --withdraw`, stop this node, and recover there. To use this state anyway, remove {}, restart this node, and recover again",
+            quarantine::path(shared).display()
+        );
+        return Err((ErrorKind::StateMachineDown, sentence));
+    }
     // `Begun` cannot be undone, so first check that the state machine can write a snapshot. `beyond_log` is not 0 if its state is
     // ahead of this node's log. Then it answers no requests, and the check must be skipped.
     if shared.machine.borrow().beyond_log.index == 0 {
@@ -549,6 +558,7 @@ async fn describe(
     latest.encode(&mut configuration);
     let promised = shared.recovery_promise();
     let members = latest.members().into_iter();
+    let state_differs = shared.machine.borrow().quarantine.is_some();
     Ok(pb::RecoverReply {
         node: Some(shared.reference(shared.id)),
         cluster_id: wire::id_bytes(cluster_id.0),
@@ -560,6 +570,7 @@ async fn describe(
         successor: convert::cluster_bytes(promised.as_ref().map(|it| it.successor)),
         source: promised.as_ref().map(|it| shared.reference(it.source)),
         begun: promised.is_some_and(|promised| promised.stage == Stage::Begun),
+        state_differs,
     })
 }
 

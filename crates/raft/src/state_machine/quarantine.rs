@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Configuration, Index, NodeId};
-use raft_disk::RealDisk;
+use raft_disk::recovery::Stage;
+use raft_disk::{QUARANTINE_FILE, RealDisk};
 use wire::task::spawn_blocking;
 
 use crate::node::directory::FOLDER;
@@ -16,10 +17,6 @@ use crate::shared::DaemonState;
 const ALARM: &str = "state-astray";
 
 const STATE_DIFFERS: &str = "the state machine beside this node does not go the way of the others";
-
-/// This file is in the folder of the log while the state is wrong, and moves aside with it when the node takes another id.
-/// It names the cluster, and the last entry whose outcome may be wrong.
-const FILE: &str = "astray";
 
 /// Puts this node's state machine into quarantine, because its state as of the entry at `index` differs from that of
 /// `correct_node`. It answers no clients until its state is replaced. That node is asked first for a snapshot.
@@ -93,8 +90,9 @@ pub fn is_only_voter(node: NodeId, configuration: &Configuration) -> bool {
     configuration.all_voters() == [node].into()
 }
 
-fn path(shared: &DaemonState) -> PathBuf {
-    shared.config.data_dir.join(FOLDER).join(FILE)
+/// The file that makes a quarantine outlast a restart.
+pub fn path(shared: &DaemonState) -> PathBuf {
+    shared.config.data_dir.join(FOLDER).join(QUARANTINE_FILE)
 }
 
 /// Writes down, durably, that the state is wrong up to the entry at `index`. The next start finds it, also after a power cut.
@@ -102,7 +100,11 @@ pub async fn write(shared: &DaemonState, cluster: ClusterId, index: Index) {
     let folder = shared.config.data_dir.join(FOLDER);
     let write = move || {
         let content = format!("{cluster} {index}");
-        raft_disk::replace(&RealDisk::open(folder)?, FILE, content.as_bytes())
+        raft_disk::replace(
+            &RealDisk::open(folder)?,
+            QUARANTINE_FILE,
+            content.as_bytes(),
+        )
     };
     if let Ok(Err(failure)) = spawn_blocking(write).await {
         say!(
@@ -144,9 +146,13 @@ pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Opti
             shared.core().last
         }
     };
+    // A promise alone is not enough: it can be withdrawn, and another survivor may have the right state.
+    let begins_cluster = shared
+        .recovery_promise()
+        .is_some_and(|it| it.stage == Stage::Begun);
     // Learners count: voters that have stopped become learners, and bring the right state when they return.
-    if shared.recovery_promise().is_some() || shared.core().latest.members().len() < 2 {
-        return None; // In a disaster recovery, or without any other member, this node cannot get a better state.
+    if begins_cluster || shared.core().latest.members().len() < 2 {
+        return None; // This node cannot get a better state.
     }
     let sentence = format!(
         "{STATE_DIFFERS}: it was found out before this node started again. It answers no clients until it has the state of \
