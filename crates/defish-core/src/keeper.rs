@@ -63,6 +63,12 @@ pub fn rank_in_report(is_leaving: bool, is_empty: bool) -> impl Ord {
     (is_leaving, is_empty)
 }
 
+/// Whether most of the other witnesses miss a store. So two that cannot reach each other, and can be reached by the rest, are not away.
+pub fn is_away(store: u64, witnesses: &[&Store]) -> bool {
+    let others = || witnesses.iter().filter(|it| it.id != store);
+    2 * others().filter(|it| it.missing.contains(&store)).count() > others().count()
+}
+
 /// When things begin. The default is for real disks; tests are in a hurry.
 #[derive(Debug, Clone)]
 pub struct Pace {
@@ -777,11 +783,8 @@ impl Keeper {
         let Around {
             stores, reachable, ..
         } = &self.around;
-        let others = stores
-            .iter()
-            .filter(|it| it.id != self.store && reachable.contains(&it.id));
-        let missing_it = others.clone().filter(|it| it.missing.contains(&self.store));
-        if 2 * missing_it.count() > others.count() {
+        let witnesses = Vec::from_iter(stores.iter().filter(|it| reachable.contains(&it.id)));
+        if is_away(self.store, &witnesses) {
             let is_move =
                 |it: &Take| it.holders.len() >= COPIES && reachable.contains(&it.instead_of);
             let moves = self

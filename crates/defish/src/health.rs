@@ -1,6 +1,6 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use defish_core::keeper::{Pace, pause_beside_clients, rank_in_report};
+use defish_core::keeper::{Pace, is_away, pause_beside_clients, rank_in_report};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
 use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
@@ -214,8 +214,9 @@ impl Health {
     /// Formats the health of the file store as gauges in Prometheus' text format. A *store* is a node's folder of file bytes.
     pub fn metrics(&self) -> String {
         let (short, begins) = (self.copies_short, self.repair_begins_s);
-        // Unreachable stores. One that was drained on purpose (`has_left`) is no problem, and is not counted.
-        let away = self.stores.iter().filter(|it| it.is_away && !it.has_left());
+        // A store that was drained on purpose (`has_left`) is not counted.
+        let stores = self.stores.iter().filter(|it| !it.has_left());
+        let away = stores.clone().filter(|it| it.is_away);
         let is_used = |it: &&StoreHealth| it.copies > 0 || it.stays_and_answers();
         let fullest = self
             .stores
@@ -233,7 +234,7 @@ impl Health {
             ("copies_short", "Copies missing or away", short),
             ("repair_begins_seconds", "Until they are replaced", begins),
             ("damaged_parts", "Without a good copy", self.damaged_parts),
-            ("stores", "Nodes with files", self.stores.len() as u64),
+            ("stores", "Nodes with files", stores.count() as u64),
             ("stores_away", "Those that are away", away.count() as u64),
             ("disk_percent", "The fullest disk", fullest.unwrap_or(0)),
             ("uploads_refused", "1 if too few nodes take files", refused),
@@ -298,12 +299,6 @@ fn witnesses(stores: &[Store], first_id: u64) -> Vec<&Store> {
         .iter()
         .filter(|it| it.start >= first_id && !is_outdated(it))
         .collect()
-}
-
-/// Whether most of the other witnesses miss a store. So two that cannot reach each other, and can be reached by the rest, are not away.
-fn is_away(store: u64, witnesses: &[&Store]) -> bool {
-    let others = || witnesses.iter().filter(|it| it.id != store);
-    2 * others().filter(|it| it.missing.contains(&store)).count() > others().count()
 }
 
 /// Warns of each witness that misses stores which may be well.
@@ -597,6 +592,7 @@ mod tests {
         let shows_firewall = health.look.concat().starts_with("n5 cannot reach n2");
         let shows_disks = health.metrics().contains("\ndefish_disk_percent 50\n");
         assert_eq!((shows_firewall, shows_disks), (true, true), "{health:?}");
+        assert!(health.metrics().contains("\ndefish_stores 4\n"));
     }
 
     #[test]
