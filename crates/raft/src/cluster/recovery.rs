@@ -354,7 +354,9 @@ async fn execute_step(
             store(shared, withdrawn).await?;
             // The proof may have come while the node stood aside. Then it must not vote again (rule: receipts).
             if shared.end_if_data_is_lost() {
-                return Err(stopping_after_step());
+                let sentence = "this node has withdrawn, and restarts because its disk has lost data. Withdraw again on the other \
+                                nodes. Add --yes if the new cluster was to begin with this node";
+                return Err((ErrorKind::OutcomeUnknown, sentence.to_owned()));
             }
             let told = shared.tell_core(Input::StandAside(false)).await;
             told.ok_or_else(stopping_after_step)?;
