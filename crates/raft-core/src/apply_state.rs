@@ -616,7 +616,11 @@ mod tests {
         let mut state = ApplyState::default();
         let mut log = vec![register(1)];
         log.extend((2..=4).map(|index| command(index, 0, 0)));
-        let outcomes = [said(""), said("a"), rejected("a"), Outcome::forgotten()];
+        let forgotten = Outcome {
+            kind: OutcomeKind::AlreadyApplied,
+            ..said("")
+        };
+        let outcomes = [said(""), said("a"), rejected("a"), forgotten.clone()];
         for (sent, outcome) in state.admit(log).0.iter().zip(outcomes) {
             state.record(sent.position, outcome);
         }
@@ -628,7 +632,7 @@ mod tests {
             assert_eq!(differing(said("a")), [3]);
             assert_eq!(differing(said("")), [2, 3]);
             assert_eq!(differing(rejected("b")), [2]);
-            assert!(differing(Outcome::forgotten()).is_empty());
+            assert!(differing(forgotten.clone()).is_empty());
         }
     }
 
