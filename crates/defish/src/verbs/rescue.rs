@@ -422,6 +422,36 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_block_comes_from_a_copy_with_a_substitute_label() {
+        let folder = Folder::new();
+        folder.store("parts/1", "dog", "bark", Label::default());
+        folder.damage("parts/1", 0, b"p");
+        // The second one is of another cluster.
+        for (part, text) in [("aside/1", b"bark"), ("aside/1+", b"meow")] {
+            let mut label = Label::substitute(1, &Default::default());
+            label.add(text);
+            fs::write(folder.path(part), [&text[..], &label.ending()].concat()).unwrap();
+        }
+        folder.rescue().unwrap();
+        assert_eq!(folder.names_in("_renamed"), ["1"]);
+        let found = ["b/dog", "_renamed/1"].map(|it| folder.read(it));
+        assert_eq!(found, ["bark", "meow"]);
+    }
+
+    #[test]
+    fn no_attempt_to_upload_a_part_is_left_out() {
+        let folder = Folder::new();
+        for (id, text) in [(1, "purr"), (2, "meow"), (3, "meow")] {
+            folder.store(&format!("parts/{id}"), "cat", text, dated(id, 9, 1));
+        }
+        folder.damage("parts/3", 0, b"?");
+        folder.rescue().unwrap();
+        assert_eq!(folder.names_in("_renamed"), ["1"]);
+        let found = ["b/cat", "_renamed/1"].map(|it| folder.read(it));
+        assert_eq!(found, ["meow", "purr"]);
+    }
+
+    #[test]
     fn an_old_version_does_not_take_the_name_of_another_file() {
         let folder = Folder::new();
         folder.store("parts/7", "log", "old", dated(1, 0, 0));

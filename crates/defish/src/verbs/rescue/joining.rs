@@ -14,8 +14,11 @@ use crate::label::Label;
 /// Damaged blocks are read in pieces of this size, so that one bad sector does not fail the read of the whole block.
 const SECTOR_BYTES: usize = 4096;
 
-/// The parts of one file, by their numbers: the copies of each, and their label.
-pub type Parts = BTreeMap<u32, (Vec<PathBuf>, Label)>;
+/// The copies of one part, and their label.
+pub type Part = (Vec<PathBuf>, Label);
+
+/// The parts of one file, by their numbers.
+pub type Parts = BTreeMap<u32, Part>;
 
 /// Whether the file at `place` has the bytes of all parts of a file. Where all copies of a block are damaged, only its checksum is compared.
 pub fn has_bytes_of(place: &Path, parts: &Parts) -> bool {
