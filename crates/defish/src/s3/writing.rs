@@ -43,10 +43,15 @@ impl Node {
     /// body, or, with `x-amz-copy-source`, from an existing file.
     pub async fn put(&self, request: Request, path: Path) -> Response {
         let mut put = Put::default();
-        // This node's state is enough to find the bucket, and saves a call: the command checks the bucket and the key again.
         let mut bucket = path.clone();
         bucket.key.clear(); // The old file is not needed, and may have 10,000 parts.
-        let known = self.index.query_stale(Question::Find(bucket)).await;
+        let source = request.header("x-amz-copy-source");
+        let known = match source {
+            // This node's state is enough to find the bucket, and saves a call: the command checks the bucket and the key again.
+            None => self.index.query_stale(Question::Find(bucket)).await,
+            // A copy looks into the bucket before it sends its command.
+            Some(_) => self.index.query(Question::Find(bucket)).await,
+        };
         put.path = path;
         match known {
             Ok(Found { created, .. }) => put.path.created = created,
@@ -62,7 +67,7 @@ impl Node {
             put.condition = self.write_condition(&request).await?;
             put.file.headers = headers_to_keep(&request.http.headers);
         }
-        if let Some(source) = request.header("x-amz-copy-source") {
+        if let Some(source) = source {
             return self.copy(&request, source, put).await;
         }
         // With the encoding `aws-chunked`, this header has the size of the data without the framing of the chunks.
