@@ -46,7 +46,7 @@ fn folder(cluster: &Cluster, number: usize, name: &str) -> PathBuf {
     cluster.node(number).data.join(name)
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-r").arg(from).arg(to).status();
     assert!(copied.unwrap().success());
 }

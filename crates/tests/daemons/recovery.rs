@@ -6,10 +6,12 @@ use std::process::{Command, Output, Stdio};
 
 use raft_core::NodeId;
 use raft_disk::retired;
-use wire::raft::{ErrorKind, RecoverRequest, RecoverStep};
+use wire::raft::peer_client::PeerClient;
+use wire::raft::{DiscoverRequest, ErrorKind, RecoverRequest, RecoverStep};
 use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process};
+use crate::lost_memory::copy;
 use crate::snapshots::{SOON, value, write};
 
 /// What `raft-client` exits with when it recovers nothing.
@@ -103,6 +105,42 @@ fn lose_majority(cluster: &mut Cluster) -> RecoverRequest {
         source: status.node.unwrap().node_id,
         ..RecoverRequest::default()
     }
+}
+
+/// Rule: receipts.
+#[test]
+fn a_node_that_has_lost_data_does_not_return_from_a_withdrawn_recovery() {
+    let mut cluster = Cluster::new(3);
+    let promise = lose_majority(&mut cluster);
+    let exchange_receipts = |cluster: &Cluster, told: Option<_>| {
+        cluster.eventually("it answers a peer", SOON, |it| {
+            let request = DiscoverRequest {
+                told: told.clone(),
+                ..DiscoverRequest::default()
+            };
+            let reply = it.block_on(PeerClient::new(it.channel(1)).discover(request));
+            reply.ok()?.into_inner().receipts
+        })
+    };
+    cluster.kill(1);
+    let (image, mut newest) = (cluster.folder().join("image"), None);
+    copy(&cluster.data(1), &image);
+    for _ in 0..2 {
+        cluster.start(1);
+        newest = Some(exchange_receipts(&cluster, None));
+        cluster.kill(1);
+    }
+    fs::remove_dir_all(cluster.data(1)).unwrap();
+    copy(&image, &cluster.data(1));
+    cluster.start(1);
+    cluster.eventually("it promises", SOON, |it| {
+        it.block_on(it.client(1).recover(promise.clone())).ok()
+    });
+    exchange_receipts(&cluster, newest);
+    let said = String::from_utf8(recover(&cluster, 1, &["--withdraw"]).stderr).unwrap();
+    assert!(said.contains("its disk has lost data"), "{said}");
+    let ended = cluster.exited(1, Process::Raft, SOON);
+    assert_eq!(ended.code(), Some(START_AGAIN));
 }
 
 #[test]

@@ -526,16 +526,36 @@ fn tools_that_repeat_by_themselves_do_no_harm() {
     );
 }
 
-/// Rule: tools that repeat. A proxy would repeat the write if the connection just broke.
 #[test]
 fn a_follower_that_stops_answers_the_writes_that_it_has_forwarded() {
+    end_during_a_forwarded_write(|cluster, follower| {
+        cluster.terminate(follower, Process::Raft, SOON);
+    });
+}
+
+#[test]
+fn a_follower_that_is_removed_answers_the_writes_that_it_has_forwarded() {
+    end_during_a_forwarded_write(|cluster, follower| {
+        let (endpoints, name) = (cluster.endpoints(), format!("n{follower}"));
+        let removed = cluster.raft_client(&["--endpoints", &endpoints, "leave", &name]);
+        assert!(removed.status.success(), "{removed:?}");
+    });
+}
+
+/// Rule: tools that repeat. A proxy would repeat the write if the connection just broke.
+fn end_during_a_forwarded_write(end_follower: fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::new(3);
     cluster.set("LEEKY_RPC_TIMEOUT", "60000");
     cluster.start_all();
     cluster.wait_for_voters(3, SOON);
+    // The fourth node does not vote, so it may leave.
+    let follower = cluster.add();
+    cluster.start(follower);
+    cluster.eventually("it is a member", SOON, |it| {
+        it.put(follower, "PUT a b").ok()
+    });
     cluster.wait_until_idle(SOON);
     let leader = leader_of(&cluster);
-    let follower = leader % 3 + 1;
     for node in cluster.numbers() {
         cluster.signal_process(node, Process::StateMachine, Signal::STOP);
     }
@@ -545,7 +565,7 @@ fn a_follower_that_stops_answers_the_writes_that_it_has_forwarded() {
     cluster.eventually("it is in the log", SOON, |cluster| {
         (cluster.status(leader)?.last_index > before).then_some(())
     });
-    cluster.terminate(follower, Process::Raft, SOON);
+    end_follower(&mut cluster, follower);
     assert_eq!(
         http.answer().refusal(),
         refusal(424, "OUTCOME_UNKNOWN", "unknown")
