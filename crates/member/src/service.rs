@@ -72,10 +72,11 @@ impl Membership for MembershipService {
     /// stream ends when the caller disconnects or the daemon shuts down. `self.driver` is the handle to the gossip loop, which
     /// publishes the state.
     async fn watch(&self, call: Call<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        // In a secure cluster, only local callers are allowed.
+        // In a secure cluster, only local callers are allowed. The cluster may also become secure while the stream is open.
         self.check_may_read("Watch", &call)?;
         tracing::debug!("[MEMBER] [RPC] Watch");
-        if self.check_is_local("Watch", &call).is_ok()
+        let refusal = self.check_is_local("Watch", &call).err();
+        if refusal.is_none()
             && let Some(caller) = call.extensions().get::<Arc<Caller>>()
         {
             // A local caller is probably this node's Raft daemon. Its connection is idle while no member changes. Exempt it
@@ -89,10 +90,13 @@ impl Membership for MembershipService {
         wire::task::spawn(async move {
             let follow = async {
                 while driver.published.changed().await.is_ok() {
+                    let is_secure = driver.published.borrow().is_secure;
+                    if let Some(refusal) = refusal.clone().filter(|_| is_secure) {
+                        return drop(sender.send(Err(refusal)).await);
+                    }
                     // The gossip loop's clock, by which the reply turns times into ages.
                     let now = driver.origin.elapsed();
-                    let reply =
-                        self_reply(&driver.published.borrow_and_update(), &introducers, now);
+                    let reply = self_reply(&driver.published.borrow(), &introducers, now);
                     if sender.send(Ok(reply)).await.is_err() {
                         return;
                     }

@@ -26,6 +26,7 @@ use wire::raft::{self as pb, Role};
 use wire::task::JoinHandle;
 use wire::tls::newcomers::Secrets;
 
+use crate::clients::access::disconnect_former_nodes;
 use crate::clients::certify::CertificateService;
 use crate::clients::gossip_key;
 use crate::clients::listeners::{Listeners, serve_rpc};
@@ -424,6 +425,7 @@ impl Daemon {
         let (shared, clients) = (&self.shared, &self.clients);
         wire::task::spawn(certificates::keep(shared.clone()));
         wire::task::spawn(gossip_key::run(shared.clone()));
+        wire::task::spawn(disconnect_former_nodes(shared.clone()));
         wire::task::spawn(make_first_token(shared.clone(), clients.clone()));
         wire::task::spawn(securing_steps::run(shared.clone(), clients.clone()));
     }
@@ -531,7 +533,7 @@ fn load_state(
     let shared = DaemonState::new(id, identity.boot(), config.clone(), addresses)?;
     if let Some((index, newest)) = recovered.configurations.last() {
         // Each configuration carries the cluster's security settings (the "agreement").
-        shared.adopt_agreement(&newest.agreement);
+        shared.adopt_agreement_at_start(newest);
         // Publish the members now, so that other nodes are refused even before the Raft core runs.
         shared.core.send_modify(|core| {
             (core.configuration_index, core.latest) = (*index, newest.clone());

@@ -455,18 +455,16 @@ impl DaemonState {
     }
 
     /// Applies the cluster's security settings (the "agreement") on this node. They are part of each configuration in the log, and
-    /// this is called when the latest configuration changes. It updates whether callers without TLS are accepted (`hears_plain_text`),
-    /// and disconnects clients whose credentials are revoked.
+    /// this is called when the latest configuration changes. It disconnects clients whose credentials are revoked.
+    ///
+    /// It never allows plain text again, because a node that catches up passes through old agreements.
     pub fn adopt_agreement(&self, encoded: &Agreement) {
         let agreement = match self.decode_agreement(encoded) {
             Ok(agreement) => Arc::new(agreement),
             Err((_, sentence)) => return tracing::error!("{sentence}"),
         };
         // The public key of the CA is in the agreement only while the cluster switches to TLS.
-        let is_becoming_secure = !agreement.authority_key.is_empty();
-        if is_becoming_secure {
-            self.hears_plain_text.send_replace(true);
-        } else if encoded.number > 0 && !agreement.closed {
+        if agreement.authority_key.is_empty() && encoded.number > 0 && !agreement.closed {
             // A switch to TLS was begun (`number` is the agreement's version) and not finished (`closed`), yet the key is missing.
             // That happens if the CA was replaced during the switch: `decode_agreement` then drops the old key. A node with a
             // certificate now requires TLS.
@@ -732,6 +730,8 @@ pub fn invalid(reason: impl ToString) -> CallError {
 pub mod tests {
     use std::path::Path;
 
+    use wire::tls::Authority;
+
     use super::*;
 
     /// Node 1 of an open cluster, which knows nobody yet.
@@ -757,6 +757,30 @@ pub mod tests {
         std::fs::write(data.path().join(SECURED_FILE), "").unwrap();
         for token in ["", "leeky-"] {
             assert!(known(token).is_err(), "{token}");
+        }
+    }
+
+    #[test]
+    fn an_old_agreement_does_not_allow_plain_text_again() {
+        let (shared, data) = (new_node(), tempfile::tempdir().unwrap());
+        let file = data.path().join(wire::tls::NEW_AUTHORITY_FILE);
+        std::fs::write(file, Authority::make().unwrap()).unwrap();
+        let authority = Authority::read_new(data.path()).unwrap().unwrap();
+        let identity = authority.node(shared.id.0).unwrap();
+        let switch = pb::Agreement {
+            authority: identity.fingerprint.clone(),
+            authority_key: authority.public_key(),
+            ..pb::Agreement::default()
+        };
+        assert!(shared.identity.set(identity.into()).is_ok());
+        shared.hears_plain_text.send_replace(false);
+        for (member, is_heard_at_start) in [(NodeId(2), false), (shared.id, true)] {
+            let mut old = Configuration::founding(member, true);
+            (old.agreement.number, old.agreement.content) = (1, switch.encode_to_vec().into());
+            shared.adopt_agreement(&old.agreement);
+            assert!(!*shared.hears_plain_text.borrow());
+            shared.adopt_agreement_at_start(&old);
+            assert_eq!(*shared.hears_plain_text.borrow(), is_heard_at_start);
         }
     }
 

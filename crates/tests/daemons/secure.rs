@@ -20,7 +20,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::task::JoinHandle;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 use wire::calls::Calls;
 use wire::member::membership_client::MembershipClient;
@@ -177,6 +177,31 @@ fn wait_for_tls_except(cluster: &Cluster, number: usize) {
     });
 }
 
+/// Opens a watch on all keys, and takes its first reply.
+fn watch(cluster: &Cluster, channel: Channel) -> Streaming<pb::WatchReply> {
+    let request = pb::WatchRequest {
+        query: "WATCH".into(),
+        ..pb::WatchRequest::default()
+    };
+    cluster.block_on(async {
+        let opened = RaftClient::new(channel).watch(request).await;
+        let mut replies = opened.unwrap().into_inner();
+        replies.message().await.unwrap();
+        replies
+    })
+}
+
+/// Reads a stream until it ends with an error.
+fn wait_for_error<T>(cluster: &Cluster, mut replies: Streaming<T>) {
+    let read_all = async {
+        while let Ok(reply) = replies.message().await {
+            assert!(reply.is_some(), "it ends without an error");
+        }
+    };
+    let ended = cluster.block_on(async { tokio::time::timeout(SOON, read_all).await });
+    ended.expect("the stream ends");
+}
+
 /// Many callers at the same time, that count. They stop at the first call that fails.
 pub struct Load {
     over: Arc<AtomicBool>,
@@ -281,6 +306,13 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
     let secure = Load::begin(&cluster, shop);
     secure.goes_on(&cluster);
 
+    let stayed = cluster.numbers().find(|it| ![away, leader].contains(it));
+    let member = format!("http://{}:6002", cluster.node(stayed.unwrap()).ip);
+    let member_lists = cluster.block_on(async {
+        let mut member = MembershipClient::connect(member).await.unwrap();
+        member.watch(WatchRequest {}).await.unwrap().into_inner()
+    });
+
     let close = ["secure", "close", "--credentials", &data];
     let listed = patiently(&cluster, &close);
     assert_eq!(listed.status.code(), Some(1), "{listed:?}");
@@ -299,6 +331,7 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
     secure.goes_on(&cluster);
     let members = cluster.numbers().filter(|number| *number != away);
     wait_for_seals(&cluster, members);
+    wait_for_error(&cluster, member_lists);
     let said = denied(&cluster, &["GET", "counter"]);
     assert!(said.contains("only with a credential"), "{said}");
     secure.goes_on(&cluster);
@@ -320,6 +353,53 @@ fn an_open_cluster_becomes_secure_and_no_call_fails() {
         let output = run(cluster, &[&read[..], &[&endpoint]].concat());
         (output.stdout == counted.as_bytes()).then_some(())
     });
+}
+
+#[test]
+fn a_node_that_joins_during_the_switch_hears_plain_text_until_the_close() {
+    let mut cluster = Cluster::started(3, 3);
+    let data = cluster.data(1).display().to_string();
+    succeeds(&cluster, &["secure", "init", "--data", &data]);
+    let text = cluster.eventually("the switch has begun", SOON, |it| {
+        std::fs::read_to_string(it.data(1).join(AUTHORITY_FILE)).ok()
+    });
+    let new = cluster.add();
+    give(&cluster, new, &text);
+    cluster.set_for(new, "LEEKY_LOCAL_ROLE", "none");
+    cluster.start(new);
+    cluster.eventually("it hears plain text", SOON, |it| {
+        it.query(new, "GET a", false).ok()
+    });
+    let replies = watch(&cluster, cluster.channel(new));
+    let log = cluster.log(new, Process::Member);
+    assert!(!log.contains("plain text is refused"), "{log}");
+    cluster.eventually("plain text ends", SOON, |it| {
+        let closed = run(it, &["secure", "close", "--yes", "--credentials", &data]);
+        closed.status.success().then_some(())
+    });
+    wait_for_error(&cluster, replies);
+    wait_for_seals(&cluster, [new]);
+}
+
+#[test]
+fn a_node_that_is_taken_out_loses_its_open_streams() {
+    let mut cluster = secure(3);
+    let learner = cluster.add();
+    give(&cluster, learner, &authority(&cluster).text());
+    cluster.start(learner);
+    let id = cluster.eventually("it is a member", SOON, |it| {
+        let index = it.put(learner, "PUT a b").ok()?.index;
+        it.wait_for_applied(&[1, 2, 3], index, SOON);
+        Some(it.status(learner)?.node?.node_id)
+    });
+    let id = wire::id_from_bytes("node_id", &id).unwrap();
+    let stolen = authority(&cluster).node(id).unwrap().credential;
+    let watches = [1, 2].map(|number| watch(&cluster, channel(&cluster, number, &stolen)));
+    let data = cluster.data(1).display().to_string();
+    succeeds(&cluster, &["leave", "n4", "--credentials", &data]);
+    for replies in watches {
+        wait_for_error(&cluster, replies);
+    }
 }
 
 #[test]
@@ -940,18 +1020,7 @@ fn each_call_takes_its_role_at_each_node_until_it_is_revoked() {
 /// Somebody has stolen the credential of the shop. It may be on no list.
 fn revoke_shop(cluster: &mut Cluster, authority: &Authority) {
     let stolen = credential(authority, Role::Reader);
-    let watch = |number| {
-        let mut raft = RaftClient::new(channel(cluster, number, &stolen));
-        let request = pb::WatchRequest {
-            query: "WATCH".into(),
-            ..pb::WatchRequest::default()
-        };
-        cluster.block_on(async {
-            let mut replies = raft.watch(request).await.unwrap().into_inner();
-            replies.message().await.unwrap();
-            replies
-        })
-    };
+    let watch = |number| watch(cluster, channel(cluster, number, &stolen));
     let watches: Vec<_> = cluster.numbers().map(watch).collect();
     let data = cluster.node(1).data.display().to_string();
     let credentials = |words: &[&str]| {
@@ -960,9 +1029,8 @@ fn revoke_shop(cluster: &mut Cluster, authority: &Authority) {
     };
     let revoked = credentials(&["revoke", "shop"]);
     assert!(revoked.status.success(), "{revoked:?}");
-    for mut replies in watches {
-        let ended = cluster.block_on(async { tokio::time::timeout(SOON, replies.message()).await });
-        assert!(ended.unwrap().is_err(), "its connection is closed");
+    for replies in watches {
+        wait_for_error(cluster, replies);
     }
     for number in cluster.numbers() {
         let answer = call(cluster, channel(cluster, number, &stolen), "Raft/Status");

@@ -25,9 +25,10 @@ use axum::http::Extensions;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{self, IntoResponse};
 use raft_core::NodeId;
+use tokio::time::timeout;
 use tonic::transport::server::TcpConnectInfo;
 use tonic::{Response, Status};
-use wire::listen::{Call, Routers};
+use wire::listen::{Call, LAST_CALLS, Routers};
 use wire::raft::{ErrorKind, Role, certificates_server, peer_server, raft_server, reports_server};
 use wire::tls::Speaker;
 
@@ -167,6 +168,20 @@ pub fn recheck_forwarder(shared: &DaemonState, call: Option<&Call>) -> Result<()
     match call.and_then(|call| call.connection().speaker()) {
         Some(Speaker::Node(id)) => check_forwarder(shared, NodeId(*id)),
         _ => Ok(()),
+    }
+}
+
+/// Closes the connections of nodes that are no members any more, because an open stream keeps the role with which it began. Runs as long
+/// as the daemon does.
+pub async fn disconnect_former_nodes(shared: Arc<DaemonState>) {
+    // The agreement is published with each new configuration.
+    let mut changes = shared.agreement.subscribe();
+    while changes.changed().await.is_ok() {
+        // A node that leaves gets time to learn that, and to answer its clients.
+        while timeout(LAST_CALLS, changes.changed()).await.is_ok() {}
+        let is_former =
+            |it: &Speaker| matches!(it, Speaker::Node(id) if shared.is_outside(NodeId(*id)));
+        shared.ports.rpc.turn_out(is_former);
     }
 }
 

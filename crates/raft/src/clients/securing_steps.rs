@@ -31,7 +31,7 @@ pub async fn run(shared: Arc<DaemonState>, clients: Arc<ClientService>) {
     let mut last_success = began;
     loop {
         changes.mark_unchanged();
-        correct_marker(&shared).await;
+        correct_plain_text(&shared).await;
         let taken = step(&shared, &clients, began).await;
         if taken.is_ok() {
             last_success = Instant::now();
@@ -82,21 +82,23 @@ async fn step(
     }
 }
 
-/// Corrects the file that tells the file store whether plain text is accepted. Stores that disagree on that cannot call each other. The
-/// file is wrong if a crash has emptied it, or if this node has joined or has got a new authority during the switch to TLS.
-async fn correct_marker(shared: &DaemonState) {
+/// Allows plain text on a node that has joined during the switch to TLS. Also corrects the file that tells the file store whether plain
+/// text is accepted, because stores that disagree on that cannot call each other. A crash or a new authority can make that file wrong.
+async fn correct_plain_text(shared: &DaemonState) {
     let (data, is_heard) = (&shared.config.data_dir, *shared.hears_plain_text.borrow());
     // `end_plain_text` is about to write the file, and must not be delayed.
     let is_closing = is_heard && shared.agreement.borrow().closed;
-    if shared.identity().is_none() || is_closing || heard_plain_text(data) == is_heard {
+    let is_correct = heard_plain_text(data) == is_heard && (is_heard || !shared.is_switching());
+    if shared.identity().is_none() || is_closing || is_correct {
         return;
     }
     // A node that catches up passes through old agreements. These must not allow plain text again.
-    if let Some(Ok(committed)) = shared.read_index(Instant::now() + CERTIFY_DEADLINE).await
-        && shared.core().commit >= committed
-        && let Some(agreement) = shared.settled_agreement()
-    {
-        note_plain_text(data, !agreement.authority_key.is_empty());
+    if let Some(agreement) = agreement::confirmed(shared, Instant::now() + CERTIFY_DEADLINE).await {
+        let is_switching = !agreement.authority_key.is_empty();
+        if is_switching {
+            shared.hears_plain_text.send_replace(true);
+        }
+        note_plain_text(data, is_switching);
     }
 }
 
@@ -204,8 +206,11 @@ async fn end_plain_text(shared: &DaemonState, began: Instant) {
     if is_closed(shared) {
         shared.hears_plain_text.send_replace(false);
         note_plain_text(&shared.config.data_dir, false);
-        let is_stranger = |speaker: &Speaker| *speaker == Speaker::Stranger;
-        shared.ports.rpc.turn_out(is_stranger);
+        // An open stream keeps the role with which it began. No request on a stream needs more than that of a writer.
+        let local_may_write = Role::named(&shared.config.local_role).includes(Role::Writer);
+        shared.ports.rpc.turn_out(|speaker| {
+            *speaker == Speaker::Stranger || (*speaker == Speaker::Local && !local_may_write)
+        });
         say!(
             info,
             "SELF",

@@ -236,7 +236,8 @@ impl Subscriber {
             // A new node reads the log from its beginning, when the cluster may have been open.
             all_seal: committed.format() >= FORMAT_WITH_SEALS
                 && committed.contains(self.shared.id)
-                && !hears_plain_text,
+                && !hears_plain_text
+                && !self.shared.is_switching(),
             expelled: expelled.map(|node| wire::id_bytes(node.0)).collect(),
         };
         within(client.announce(request)).await.map(|_| ())

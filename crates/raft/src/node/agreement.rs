@@ -20,6 +20,20 @@ pub async fn read(shared: &DaemonState, deadline: Instant) -> Result<pb::Agreeme
     shared.decode_agreement(&last_committed(shared, deadline).await?)
 }
 
+/// On any node: the present agreement, by a linearizable read. `None`: this node has not caught up with a leader by the `deadline`.
+pub async fn confirmed(shared: &DaemonState, deadline: Instant) -> Option<pb::Agreement> {
+    let committed = shared.read_index(deadline).await?.ok()?;
+    while Instant::now() < deadline {
+        if shared.core().commit >= committed
+            && let Some(agreement) = shared.settled_agreement()
+        {
+            return Some(agreement);
+        }
+        sleep(AGREE_RETRY).await;
+    }
+    None
+}
+
 /// Waits until this leader has committed an entry of its own term. Before that, its commit index may be behind changes that were
 /// already acknowledged (Raft dissertation, §6.4).
 async fn last_committed(shared: &DaemonState, deadline: Instant) -> Result<Agreement, CallError> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
-use raft_core::NodeId;
+use raft_core::{Configuration, NodeId};
 use tokio::time::Instant;
 use tonic::Status;
 use wire::raft::{Agreement, ErrorDetail, ErrorKind};
@@ -63,6 +63,21 @@ pub fn no_node(speaker: Option<&Speaker>) -> Status {
 }
 
 impl DaemonState {
+    /// Whether the cluster switches to TLS, by this node's newest agreement. On a node that catches up, that may be long ago.
+    pub fn is_switching(&self) -> bool {
+        !self.agreement.borrow().authority_key.is_empty()
+    }
+
+    /// Applies the agreement of the `newest` configuration on the disk. A node that stopped during the switch hears plain text again,
+    /// even if a crash has cost it the [`SECURED_FILE`]: it may be the only one with a certificate yet. A node that has joined after the
+    /// switch is a member of no configuration of that time.
+    pub fn adopt_agreement_at_start(&self, newest: &Configuration) {
+        self.adopt_agreement(&newest.agreement);
+        if self.is_switching() && newest.contains(self.id) {
+            self.hears_plain_text.send_replace(true);
+        }
+    }
+
     /// Whether this caller may do everything although it has shown no certificate.
     pub fn trusts_without_certificate(&self, speaker: Option<&Speaker>) -> bool {
         let is_plain = matches!(speaker, None | Some(Speaker::Local | Speaker::Stranger));
@@ -71,7 +86,7 @@ impl DaemonState {
 
     /// The members that do not speak TLS yet, as far as a leader has noted it. None in a cluster that is open or secure.
     pub fn members_without_tls(&self) -> BTreeSet<NodeId> {
-        if self.agreement.borrow().authority_key.is_empty() {
+        if !self.is_switching() {
             return BTreeSet::new();
         }
         let members = self.core.borrow().latest.members().into_iter();
@@ -118,7 +133,7 @@ impl DaemonState {
 
     /// What the cluster waits for before plain text can end. `None`: it is open or secure.
     pub fn securing_progress(&self) -> Option<String> {
-        if self.agreement.borrow().authority_key.is_empty() {
+        if !self.is_switching() {
             return None;
         }
         let unready = self.members_without_tls();

@@ -50,7 +50,7 @@ pub const IDLE_IN_QUEUE: Duration = IDLE_BETWEEN_REQUESTS.saturating_sub(Duratio
 /// How long a newcomer waits until the connection that must make room is closed.
 pub const GIVING_WAY: Duration = Duration::from_secs(1);
 
-/// When the certificate of a caller has ended, calls that have begun on its connection may take so much longer.
+/// When the certificate or the rights of a caller have ended, calls that have begun on its connection may take so much longer.
 pub const LAST_CALLS: Duration = Duration::from_secs(5);
 
 /// Pause after an error that concerns the whole process, such as too many open files.
