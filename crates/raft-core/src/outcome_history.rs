@@ -89,6 +89,8 @@ pub struct OutcomeHistory {
     steps: VecDeque<Step>,
     milestones: VecDeque<Index>,
     beginnings: u64,
+    /// See [`OutcomeHistory::replay_differed_at`].
+    replay_differed_at: Option<Index>,
     /// See [`Mark::program`].
     program: String,
 }
@@ -227,9 +229,30 @@ impl OutcomeHistory {
             // A restarted state machine has run the entries again, and has come to another state (rule: checked replay).
             if step.timer != 0 && (step.state, step.timer) != (state, timer) {
                 self.beginnings += 1;
+                self.replay_differed_at = Some(index);
             }
             (step.state, step.timer) = (state, timer);
         }
+    }
+
+    /// A restarted state machine has run the entries up to `index` again, with another outcome. This history is not of its state.
+    pub fn note_other_outcome(&mut self, index: Index) {
+        self.forget();
+        self.beginnings += 1;
+        self.replay_differed_at = Some(index);
+    }
+
+    /// A replay up to this entry has differed from the first run, and no other node has confirmed the new state. Then nobody may judge
+    /// itself by this history: a bug can give the same wrong replay on a majority (rule: checked replay).
+    pub fn replay_differed_at(&self) -> Option<Index> {
+        self.replay_differed_at
+    }
+
+    /// A majority with other nodes in it has agreed as of the entry at `index`, when the history had begun so many times.
+    pub fn confirm(&mut self, index: Index, beginnings: u64) {
+        let is_current = self.beginnings == beginnings;
+        self.replay_differed_at
+            .take_if(|at| is_current && index >= *at);
     }
 
     fn step(&self, index: Index) -> Option<&Step> {

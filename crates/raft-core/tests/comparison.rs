@@ -252,6 +252,26 @@ fn a_trail_begins_anew_behind_a_gap() {
 }
 
 #[test]
+fn a_replay_that_differed_is_confirmed_only_by_a_later_comparison() {
+    let differences: [fn(&mut OutcomeHistory); 2] = [
+        |it| it.note_other_outcome(100),
+        |it| it.note_state(100, Some(8), 0),
+    ];
+    for differ in differences {
+        let mut history = history(1000, 0, 0);
+        history.note_state(100, Some(7), 0);
+        assert_eq!(history.replay_differed_at(), None);
+        differ(&mut history);
+        for (index, beginnings, expected) in
+            [(100, 1, Some(100)), (99, 2, Some(100)), (100, 2, None)]
+        {
+            history.confirm(index, beginnings);
+            assert_eq!(history.replay_differed_at(), expected);
+        }
+    }
+}
+
+#[test]
 fn a_replay_that_ends_in_another_state_is_compared_again() {
     let mut history = history(1000, 0, 0);
     for (hash, timer_ms, beginnings) in [(7, 0, 1), (7, 0, 1), (8, 0, 2), (8, 5, 3)] {

@@ -409,6 +409,11 @@ impl Commits {
         Next::Open((self.boot << 32) | u64::from(self.connection_count))
     }
 
+    /// Whether the last batch was a replay that gave another outcome than the first run (rule: checked replay).
+    pub fn must_record_again(&self) -> bool {
+        self.must_record_again
+    }
+
     /// The host has read the sessions of a snapshot. `apply_state` begins after it.
     pub fn take_up(&mut self, apply_state: ApplyState) {
         self.ran_up_to = self.ran_up_to.max(apply_state.recorded);
@@ -763,8 +768,7 @@ impl Commits {
             if self.apply_state.had_other_outcome(position.index, &outcome) {
                 self.must_record_again = true;
                 return self.over(Over::Ended(format!(
-                    "it ran entry {} again, and gave another answer than the first time. The program has changed, restores \
-                     snapshots wrongly, or uses something besides the entries. It will be compared with the other nodes",
+                    "it ran entry {} again, and gave another answer than the first time",
                     position.index
                 )));
             }

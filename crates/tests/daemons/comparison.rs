@@ -223,6 +223,41 @@ fn a_replay_that_goes_wrong_is_found_though_nobody_writes() {
 }
 
 #[test]
+fn two_wrong_replays_do_not_outvote_the_right_node() {
+    let three = Three::start();
+    let (cluster, right) = (&three.cluster, leader_of(&three.cluster));
+    let index = cluster.put(right, "abc").unwrap().index;
+    cluster.wait_for_applied(&[1, 2, 3], index, SOON);
+    let wrong = three.others(right);
+    let replay = |drift| {
+        for &number in &wrong {
+            three.drift(number, drift);
+            three.machines[number - 1].end_life();
+        }
+    };
+    // Without this node, no majority can put the first of the two into quarantine.
+    cluster.signal(right, rustix::process::Signal::STOP);
+    replay(1);
+    for &number in &wrong {
+        three.alarm(number, "other results than the first time");
+    }
+    cluster.signal(right, rustix::process::Signal::CONT);
+    // A new entry makes it compare again. Nothing shows from outside when it has.
+    cluster.eventually("it takes an entry", SOON, |it| it.put(right, "d").ok());
+    std::thread::sleep(ALARMED);
+    assert!(!cluster.log(right, Process::Raft).contains(ASTRAY));
+
+    replay(0);
+    let total = |number| Some(cluster.query(number, "total", false).ok()?.data);
+    for number in wrong {
+        cluster.eventually("it is right again", COMPARED, |it| {
+            let is_calm = it.status(number)?.alarms.is_empty();
+            (is_calm && total(number)? == total(right)?).then_some(())
+        });
+    }
+}
+
+#[test]
 fn a_timer_that_differs_is_found() {
     let three = Three::of(Sleeping);
     let leader = leader_of(&three.cluster);

@@ -526,7 +526,10 @@ impl Apply {
         };
         // Updates the session table, and calls `each_entry` for each entry of the batch.
         self.commits.applied(applied, outcomes, each_entry);
-        history.note_state(applied, state_hash, timer_ms);
+        match self.commits.must_record_again() {
+            true => history.note_other_outcome(applied),
+            false => history.note_state(applied, state_hash, timer_ms),
+        }
         answers.tell(now);
     }
 

@@ -39,6 +39,9 @@ use crate::state_machine::quarantine;
 /// Name of the alarm while nodes differ and no majority agrees.
 const TORN_ALARM: &str = "outcomes-differ";
 
+/// Name of the alarm while no other node confirms the state after a replay that differed.
+const REPLAY_ALARM: &str = "replay-differs";
+
 /// This file in the data directory has the first command that differed, and both answers.
 const DETAILS: &str = "deviation.txt";
 
@@ -52,11 +55,12 @@ pub fn answer(
     shared: &DaemonState,
     request: &pb::CompareOutcomesRequest,
 ) -> pb::CompareOutcomesReply {
+    let is_quarantined = shared.machine.borrow().quarantine.is_some();
+    let history = locked(&shared.history);
     // This node's own state is suspected to be wrong. An empty reply keeps the peer from judging itself by it.
-    if shared.machine.borrow().quarantine.is_some() {
+    if is_quarantined || history.replay_differed_at().is_some() {
         return pb::CompareOutcomesReply::default();
     }
-    let history = locked(&shared.history);
     let mark = history.mark(request.after, request.index);
     let answered = history.answered(request.index);
     pb::CompareOutcomesReply {
@@ -129,7 +133,23 @@ impl Comparison {
             if let Some((generation, index)) = self.next_to_compare().await {
                 self.compare(generation, index).await;
             }
+            self.warn_of_replay();
         }
+    }
+
+    /// Raises or clears the alarm about a replay that differed (rule: checked replay). A quarantine has its own alarm and remedy.
+    fn warn_of_replay(&self) {
+        let serves = self.shared.machine.borrow().quarantine.is_none();
+        let differed_at = locked(&self.shared.history).replay_differed_at();
+        let sentence = differed_at.filter(|_| serves).map(|index| {
+            format!(
+                "the state machine has run the entries up to {index} again, with other results than the first time, and may give wrong \
+                 answers. The program has changed, restores snapshots wrongly, or uses something besides the entries. If a node \
+                 does not have this alarm, first run `raft-client snapshot save FILE --stale --endpoints THAT_NODE`. Then correct the \
+                 program, and restart only the program. To accept the new state instead, restart this node"
+            )
+        });
+        self.shared.alarm(REPLAY_ALARM, sentence);
     }
 
     /// The last entry that was compared in this generation of the history; 0: there is none.
@@ -210,6 +230,10 @@ impl Comparison {
             StateComparison::Alike => {
                 self.compared_up_to = (generation, index);
                 self.entries_differed = false;
+                // The only voter is a majority alone, and cannot confirm its own replay.
+                if !quarantine::is_only_voter(self.shared.id, &configuration) {
+                    locked(&self.shared.history).confirm(index, generation);
+                }
                 self.shared.alarm(TORN_ALARM, None);
                 quarantine::end(&self.shared, index);
             }
