@@ -120,6 +120,14 @@ impl Configuration {
         self.removed.contains(&node) && !self.contains(node)
     }
 
+    /// The nodes that have left because a person took them out (rule: an order names one node).
+    pub fn taken_out(&self) -> impl Iterator<Item = NodeId> {
+        self.expelled
+            .iter()
+            .copied()
+            .filter(|it| self.has_left(*it))
+    }
+
     /// All nodes that receive the log.
     pub fn members(&self) -> BTreeSet<NodeId> {
         self.voters

@@ -306,7 +306,7 @@ impl Restore {
 }
 
 /// The first Raft configuration of a new cluster that is restored from the snapshot `old` of another cluster. `node` is its
-/// only voter; no old node is carried over. `is_recovery` is true if the new cluster replaces the old one.
+/// only voter; no old node is a member. `is_recovery` is true if the new cluster replaces the old one.
 fn first_configuration(old: &SnapshotMeta, node: NodeId, is_recovery: bool) -> Configuration {
     let reason = format!(
         "begun with the state of cluster {} as of entry {}",
@@ -315,9 +315,13 @@ fn first_configuration(old: &SnapshotMeta, node: NodeId, is_recovery: bool) -> C
     // The clusters that this one replaces. Their nodes are told so when they return (rule: old nodes after a recovery).
     let mut predecessors = old.configuration.predecessors.clone();
     predecessors.extend(is_recovery.then_some(old.cluster_id));
+    let taken_out = || old.configuration.taken_out().filter(|it| *it != node);
     Configuration {
         reason,
         predecessors,
+        // The new cluster may keep the authority. The certificates of these nodes must not count again.
+        removed: taken_out().collect(),
+        expelled: taken_out().collect(),
         // These stay as they were: the version of the state machine's behaviour, the data from which entries get their dates,
         // and the cluster-wide settings, which include the clients' credentials (rule: agreed one after the other).
         newer_version: old.configuration.newer_version,

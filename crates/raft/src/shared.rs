@@ -479,6 +479,15 @@ impl DaemonState {
         );
     }
 
+    /// If the `next` configuration brings a new agreement, disconnects the nodes that a person has taken out. Their requests may have
+    /// waited here while this node lagged, and from now on the leader would accept them (rule: agreed one after the other).
+    pub fn disconnect_taken_out(&self, next: &Configuration) {
+        if next.agreement.number != self.core.borrow().latest.agreement.number {
+            let is_out = |it: &Speaker| next.taken_out().any(|node| *it == Speaker::Node(node.0));
+            self.ports.rpc.turn_out(is_out);
+        }
+    }
+
     /// Another number each time when this node has got another certificate, or more nodes speak TLS. Streams that are older are
     /// opened anew, because the others close them when the earlier certificate ends, or they may be in plain text.
     pub fn renewals(&self) -> u64 {

@@ -191,15 +191,17 @@ fn watch(cluster: &Cluster, channel: Channel) -> Streaming<pb::WatchReply> {
     })
 }
 
-/// Reads a stream until it ends with an error.
-fn wait_for_error<T>(cluster: &Cluster, mut replies: Streaming<T>) {
+/// Reads a stream until it ends with an error. Returns the replies before that.
+fn wait_for_error<T>(cluster: &Cluster, mut replies: Streaming<T>) -> Vec<T> {
     let read_all = async {
+        let mut read = Vec::new();
         while let Ok(reply) = replies.message().await {
-            assert!(reply.is_some(), "it ends without an error");
+            read.push(reply.expect("it ends with an error"));
         }
+        read
     };
     let ended = cluster.block_on(async { tokio::time::timeout(SOON, read_all).await });
-    ended.expect("the stream ends");
+    ended.expect("the stream ends")
 }
 
 /// Many callers at the same time, that count. They stop at the first call that fails.
@@ -381,8 +383,8 @@ fn a_node_that_joins_during_the_switch_hears_plain_text_until_the_close() {
     wait_for_seals(&cluster, [new]);
 }
 
-#[test]
-fn a_node_that_is_taken_out_loses_its_open_streams() {
+/// Opens a watch with the certificate of a learner, and takes that node out.
+fn watch_and_take_out() -> (Cluster, Streaming<pb::WatchReply>) {
     let mut cluster = secure(3);
     let learner = cluster.add();
     give(&cluster, learner, &authority(&cluster).text());
@@ -394,12 +396,25 @@ fn a_node_that_is_taken_out_loses_its_open_streams() {
     });
     let id = wire::id_from_bytes("node_id", &id).unwrap();
     let stolen = authority(&cluster).node(id).unwrap().credential;
-    let watches = [1, 2].map(|number| watch(&cluster, channel(&cluster, number, &stolen)));
-    let data = cluster.data(1).display().to_string();
-    succeeds(&cluster, &["leave", "n4", "--credentials", &data]);
-    for replies in watches {
-        wait_for_error(&cluster, replies);
-    }
+    let replies = watch(&cluster, channel(&cluster, 2, &stolen));
+    succeeds(&cluster, &["leave", "n4"]);
+    (cluster, replies)
+}
+
+#[test]
+fn a_node_that_is_taken_out_loses_its_open_streams() {
+    let (cluster, replies) = watch_and_take_out();
+    wait_for_error(&cluster, replies);
+}
+
+#[test]
+fn a_node_that_is_taken_out_sees_nothing_after_the_next_agreement() {
+    let (cluster, replies) = watch_and_take_out();
+    succeeds(&cluster, &["credentials", "revoke", "shop"]);
+    cluster.query(2, "GET a", false).unwrap();
+    let later = cluster.put(2, "PUT a secret").unwrap().index;
+    let seen = wait_for_error(&cluster, replies);
+    assert!(seen.iter().all(|it| it.index < later), "{seen:?}");
 }
 
 #[test]

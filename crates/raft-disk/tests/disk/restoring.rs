@@ -52,7 +52,8 @@ fn old_meta(position: Position) -> SnapshotMeta {
             voters: nodes(&[1, 2, 3]),
             outgoing: nodes(&[1, 2, 4]),
             learners: nodes(&[5]),
-            removed: nodes(&[6, 7]),
+            removed: nodes(&[6, 7, NODE.0]),
+            expelled: nodes(&[7, NODE.0]),
             grown: true,
             reason: "a change".to_owned(),
             agreement: agreement(),
@@ -143,6 +144,8 @@ fn check_restored(disk: &SimDisk, clusters: &[ClusterId]) -> ClusterId {
     assert_eq!(recovered.last_log_time_ms, 123_456);
     let configuration = Configuration {
         voters: [NODE].into(),
+        removed: [NodeId(7)].into(),
+        expelled: [NodeId(7)].into(),
         grown: true,
         reason: format!("begun with the state of cluster {OLD} as of entry 40"),
         agreement: agreement(),

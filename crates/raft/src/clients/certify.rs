@@ -87,8 +87,10 @@ impl CertificateService {
             Some((id, public_key)) => (Some(NodeId(id)), public_key),
             None => (None, request.public_key.to_vec()),
         };
-        // The certificate of a node that an operator has removed proves nothing.
-        let earlier_id = earlier_id.filter(|earlier| !shared.is_taken_out(*earlier));
+        // The certificate of a node that an operator has removed proves nothing. The newest configuration counts, because a node that has
+        // just started does not know yet what is committed.
+        let latest = shared.core().latest;
+        let earlier_id = earlier_id.filter(|earlier| latest.taken_out().all(|it| it != *earlier));
         self.check_right_to_certificate(node, earlier_id, &request.secret, &public_key)
             .await?;
         // The certificate names the node's address, so that clients can call it there.
@@ -195,14 +197,15 @@ mod tests {
     use config::Config;
     use raft_core::Configuration;
     use wire::tls::gossip::keys_of;
+    use wire::tls::newcomers::Applicant;
     use wire::tls::{AUTHORITY_FILE, Authority};
 
     use super::*;
     use crate::shared::addresses::AddressBook;
 
-    /// Rule: another gossip key.
-    #[tokio::test]
-    async fn who_is_no_member_only_hears_the_numbers_of_the_keys() {
+    /// Node 1, which has the key of the authority. Node 2 is a learner, and a person has taken node 4 out. No driver runs, so nothing
+    /// is known to be committed, and no leader confirms anything.
+    fn just_started() -> CertificateService {
         let data = tempfile::tempdir().unwrap();
         std::fs::create_dir(data.path().join("secure")).unwrap();
         std::fs::write(data.path().join(AUTHORITY_FILE), Authority::make().unwrap()).unwrap();
@@ -215,13 +218,43 @@ mod tests {
         let members = Configuration {
             voters: [NodeId(1)].into(),
             learners: [NodeId(2)].into(),
+            removed: [NodeId(4)].into(),
+            expelled: [NodeId(4)].into(),
             ..Configuration::default()
         };
         shared.core.send_modify(|core| core.latest = members.into());
-        // No driver runs, so no leader confirms anything.
-        let service = CertificateService {
-            shared: shared.clone(),
+        CertificateService { shared }
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_taken_out_renews_no_certificate() {
+        let service = just_started();
+        let secrets = service.shared.secrets().unwrap();
+        let Secrets::Authority(authority) = &*secrets else {
+            panic!("it has the key")
         };
+        for (id, is_renewed) in [(2, true), (4, false)] {
+            let applicant = Applicant::of_member(&authority.public_key()).unwrap();
+            let signed = authority.certify(id, &applicant.request.public_key, &[]);
+            let reply = CertifyReply {
+                certificate: signed.unwrap(),
+                ..CertifyReply::default()
+            };
+            let file = applicant.file(id, &reply.with_gossip_keys(authority.gossip_keys()));
+            let request = CertifyRequest {
+                node_id: wire::id_bytes(id),
+                ..file.unwrap().applicant("").unwrap().request
+            };
+            let answer = service.answer(None, None, request).await;
+            assert_eq!(answer.is_ok(), is_renewed, "node {id}");
+        }
+    }
+
+    /// Rule: another gossip key.
+    #[tokio::test]
+    async fn who_is_no_member_only_hears_the_numbers_of_the_keys() {
+        let service = just_started();
+        let shared = &service.shared;
         let ask = |id: u128| {
             let request = CertifyRequest {
                 node_id: wire::id_bytes(id),

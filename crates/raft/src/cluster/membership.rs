@@ -229,7 +229,7 @@ impl Subscriber {
         let hears_plain_text = *self.shared.hears_plain_text.borrow();
         // A node that has just started does not know yet what is committed.
         let latest = self.shared.core().latest;
-        let expelled = latest.expelled.iter().filter(|it| latest.has_left(**it));
+        let expelled = latest.taken_out();
         let request = pb::AnnounceRequest {
             raft_port: self.shared.config.rpc_port.into(),
             cluster_id: self.shared.cluster_bytes(),

@@ -647,6 +647,7 @@ impl Driver {
         // Each configuration carries the cluster's security settings (the "agreement"). Apply those of a new one.
         if !Arc::ptr_eq(&latest, &self.parts.shared.core.borrow().latest) {
             self.parts.shared.adopt_agreement(&latest.agreement);
+            self.parts.shared.disconnect_taken_out(&latest);
             for node in latest.removed.iter().filter(|it| latest.has_left(**it)) {
                 self.parts.shared.clear_alarms_about(*node);
             }
