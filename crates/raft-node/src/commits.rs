@@ -530,6 +530,13 @@ impl Commits {
         let needed = self.apply_state.base().max(first.saturating_sub(1));
         let newest = log.newest();
         let Some(newest) = newest.filter(|newest| newest.position.index >= needed) else {
+            // There may be no peer. But an empty state machine can run a log that is still complete, if it knows the first version.
+            let can_run_all = epoch.hello.applied.index == 0 && epoch.hello.versions.include(1);
+            if first <= 1 && can_run_all && self.diverged_up_to.is_none() {
+                self.apply_state = ApplyState::default();
+                let sentence = "this node's snapshot is damaged: the state is built from the log";
+                return self.close(now, Over::Ended(sentence.to_owned()));
+            }
             return self.fetch_snapshot(needed);
         };
         if newest.position.index > self.apply_state.recorded {
