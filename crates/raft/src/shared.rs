@@ -501,6 +501,11 @@ impl DaemonState {
         !latest.voters.is_empty() && !latest.contains(node)
     }
 
+    /// See [`OutcomeHistory::replay_differed_at`].
+    pub fn replay_differed(&self) -> bool {
+        locked(&self.history).replay_differed_at().is_some()
+    }
+
     /// Whether a person took this node out of the cluster (rule: an order names one node).
     pub fn is_taken_out(&self, node: NodeId) -> bool {
         let committed = &self.core.borrow().committed;

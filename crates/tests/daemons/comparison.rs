@@ -246,6 +246,13 @@ fn two_wrong_replays_do_not_outvote_the_right_node() {
     cluster.eventually("it takes an entry", SOON, |it| it.put(right, "d").ok());
     std::thread::sleep(ALARMED);
     assert!(!cluster.log(right, Process::Raft).contains(ASTRAY));
+    cluster.eventually("a wrong node gives no backup", SOON, |it| {
+        let request = wire::raft::SaveSnapshotRequest::default();
+        let refused = it
+            .block_on(it.client(wrong[0]).save_snapshot(request))
+            .err()?;
+        refused.message().find("state may be wrong")
+    });
 
     replay(0);
     let total = |number| Some(cluster.query(number, "total", false).ok()?.data);

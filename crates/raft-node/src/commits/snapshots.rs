@@ -51,6 +51,8 @@ pub struct Taking {
     /// Or after so many entries.
     due_entries: u64,
     under_way: bool,
+    /// The state may be wrong. A snapshot would make it final, so it waits for a quarter of the [`LogRoom`] (rule: checked replay).
+    pub is_state_in_doubt: bool,
     /// A full log is no reason for a snapshot before this time.
     full_not_before: Time,
     new_pause: NewPause,
@@ -71,6 +73,7 @@ impl Taking {
             due_bytes: bytes,
             due_entries: entries,
             under_way: false,
+            is_state_in_doubt: false,
             full_not_before: Time(0),
             new_pause: NewPause::No,
             not_before: Time(0),
@@ -112,6 +115,9 @@ impl Taking {
         // one snapshot after another, and lag even more.
         let grown_bytes = log.bytes_from(snapshot_index + 1);
         let grown_bytes = grown_bytes.saturating_sub(log.bytes_from(applied + 1));
+        if self.is_state_in_doubt {
+            return grown_bytes >= self.growth_until_next(u64::MAX, room);
+        }
         // Many small entries are a reason, too, because a restart must replay them all. Then a quarter of the size of the
         // snapshot is enough growth.
         let has_many_entries =

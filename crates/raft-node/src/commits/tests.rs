@@ -189,6 +189,25 @@ fn an_epoch_ends_when_a_snapshot_took_the_place_of_the_log() {
     assert_eq!(next, Next::TakeUp(at(100)));
 }
 
+#[test]
+fn a_complete_log_takes_the_place_of_a_damaged_snapshot() {
+    let mut here = log(1, 20);
+    here.covered = 9;
+    let mut commits = Commits::new(2, (10, 1_000));
+    assert_eq!(commits.next(Time(0), &here), Next::TakeUp(at(9)));
+    let table = SessionTable::empty_as_of(9);
+    commits.take_up(ApplyState::behind(table, 0, Default::default()));
+    here.covered = 0;
+    let over = hello(&mut commits, Time(0), &here, Position::ZERO);
+    assert!(matches!(over, Next::Close(Over::Ended(_))), "{over:?}");
+    let later = Time(0) + BACKOFF.1;
+    assert_eq!(
+        hello(&mut commits, later, &here, Position::ZERO),
+        Next::Begin(0)
+    );
+    assert_eq!(batch(&mut commits, later, &here, 20).0, 1);
+}
+
 /// The sessions are gone with the snapshot, even if the state machine has everything.
 #[test]
 fn a_node_without_its_only_snapshot_fetches_another_before_anything_else() {
@@ -312,6 +331,20 @@ fn a_replay_with_another_outcome_is_recorded_again() {
     die_over(&mut commits, (3, 3));
     assert!(commits.failing_entry.why_not_skip.is_some());
     assert_eq!(commits.went_astray(Time(0)), 3);
+}
+
+#[test]
+fn a_state_in_doubt_gets_its_snapshot_later() {
+    let room = LogRoom {
+        bytes: 40_000,
+        is_full: false,
+    };
+    for (is_in_doubt, due_at) in [(false, 5), (true, 100)] {
+        let mut taking = Taking::new(500, 10);
+        taking.is_state_in_doubt = is_in_doubt;
+        let begins = |applied: &Index| taking.begin(Time(0), *applied, &log(1, 200), room);
+        assert_eq!((1..200).find(begins), Some(due_at));
+    }
 }
 
 #[test]

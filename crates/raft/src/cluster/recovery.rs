@@ -560,7 +560,7 @@ async fn describe(
     latest.encode(&mut configuration);
     let promised = shared.recovery_promise();
     let members = latest.members().into_iter();
-    let state_differs = shared.machine.borrow().quarantine.is_some();
+    let state_differs = shared.replay_differed() || shared.machine.borrow().quarantine.is_some();
     Ok(pb::RecoverReply {
         node: Some(shared.reference(shared.id)),
         cluster_id: wire::id_bytes(cluster_id.0),

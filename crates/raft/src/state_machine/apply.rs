@@ -11,8 +11,7 @@ use raft_core::waiters::Answer;
 use raft_core::{
     ClusterId, Entry, FIRST_VERSION, Index, Position, Raft, SessionTable, Time, Versions,
 };
-use raft_disk::KEEP_FILES;
-use raft_node::commits::{Batch, Commits, FailingEntry, Hello, Next, Over};
+use raft_node::commits::{Batch, Commits, EMPTY_STATE, FailingEntry, Hello, Next, Over};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -539,8 +538,8 @@ impl Apply {
         for index in std::mem::take(&mut self.commits.apply_state.contradicted) {
             let sentence = format!(
                 "entry {index} was skipped by an operator, and this node's state machine had applied \
-                 it: its state differs from the others'. If it does not get that of another node by itself, give it an \
-                 empty data directory. {KEEP_FILES}"
+                 it: its state differs from the others'. If it does not get that of another node by itself, start it with \
+                 {EMPTY_STATE}"
             );
             self.shared.alarm(CONTRADICTION_ALARM, Some(sentence));
         }

@@ -144,9 +144,9 @@ impl Comparison {
         let sentence = differed_at.filter(|_| serves).map(|index| {
             format!(
                 "the state machine has run the entries up to {index} again, with other results than the first time, and may give wrong \
-                 answers. The program has changed, restores snapshots wrongly, or uses something besides the entries. If a node \
-                 does not have this alarm, first run `raft-client snapshot save FILE --stale --endpoints THAT_NODE`. Then correct the \
-                 program, and restart only the program. To accept the new state instead, restart this node"
+                 answers. The program has changed, restores snapshots wrongly, or uses something besides the entries. Do not \
+                 restart this node yet: its state could then replace the right one on other nodes. Stop the clients, and follow \
+                 \"A replay with other results\" in scripts/README.md"
             )
         });
         self.shared.alarm(REPLAY_ALARM, sentence);
@@ -320,7 +320,9 @@ impl Comparison {
     async fn warn_of_tie(&mut self, other: NodeId, after: Index, index: Index, differs: bool) {
         let is_news = differs && !self.entries_differed;
         self.entries_differed = differs;
-        if self.shared.leads() && (is_news || !self.shared.has_alarm(TORN_ALARM)) {
+        // The alarm about a replay knows more, and has other advice.
+        let reports = self.shared.leads() && !self.shared.replay_differed();
+        if reports && (is_news || !self.shared.has_alarm(TORN_ALARM)) {
             let history = locked(&self.shared.history).clone();
             let difference = self.describe(&history, other, after, index).await;
             let sentence = format!(

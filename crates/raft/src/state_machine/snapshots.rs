@@ -186,7 +186,9 @@ impl Snapshots {
     /// Whether a snapshot is to be taken now. If so, [`Snapshots::write`] or [`Snapshots::note_failed_attempt`] must follow.
     pub fn begin_if_due(&self, applied: Index) -> bool {
         let (now, room) = (self.now(), self.log_room());
+        let is_state_in_doubt = self.shared.replay_differed();
         let mut schedule = locked(&self.state.schedule);
+        schedule.is_state_in_doubt = is_state_in_doubt;
         let begins = schedule.begin(now, applied, self, room);
         // A failed snapshot is not tried again if only a backup needed it. So its alarm also ends when no snapshot is due.
         if schedule.is_idle(now) {

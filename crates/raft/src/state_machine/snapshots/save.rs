@@ -188,6 +188,10 @@ impl Snapshots {
         loop {
             // A state that differs from that of the other nodes is not given to clients.
             self.check_quarantine()?;
+            if self.shared.replay_differed() {
+                let sentence = "this node's state may be wrong, as `raft-client status` explains. Ask another node, or add --stale";
+                return Err((ErrorKind::StateMachineDown, sentence.to_owned()));
+            }
             let newest = self.newest().map(|newest| newest.meta.position);
             if let Some(position) = newest.filter(|position| position.index >= index) {
                 return Ok(position);
