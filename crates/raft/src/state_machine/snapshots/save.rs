@@ -189,7 +189,8 @@ impl Snapshots {
             // A state that differs from that of the other nodes is not given to clients.
             self.check_quarantine()?;
             if self.shared.replay_differed() {
-                let sentence = "this node's state may be wrong, as `raft-client status` explains. Ask another node, or add --stale";
+                let sentence = "this node's state may be wrong, as `raft-client status` explains. Ask another node. With --stale you \
+                                get this state anyway";
                 return Err((ErrorKind::StateMachineDown, sentence.to_owned()));
             }
             let newest = self.newest().map(|newest| newest.meta.position);
