@@ -16,7 +16,7 @@ use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Configuration, NodeId, Position};
 use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
-use raft_disk::{KEEP_FILES, QUARANTINE_FILE};
+use raft_disk::{KEEP_FILES, QUARANTINE_FILE, REPLAY_FILE};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{ErrorKind, NodeReference, RecoverReply, RecoverRequest, RecoverStep};
@@ -116,12 +116,13 @@ impl NodeLog {
             }
         };
         let members = stopped.configuration.members().into_iter();
+        let has_file = |name| Path::new(&stopped.path()).join(name).exists();
         let mut reply = RecoverReply {
             node: Some(reference(stopped.node)),
             cluster_id: wire::id_bytes(stopped.cluster_id.0),
             snapshot_index: stopped.snapshot_index,
             members: members.map(reference).collect(),
-            state_differs: Path::new(&stopped.path()).join(QUARANTINE_FILE).exists(),
+            state_differs: has_file(QUARANTINE_FILE) || has_file(REPLAY_FILE),
             ..RecoverReply::default()
         };
         // Before it stopped, the node may have agreed to an earlier recovery attempt. `successor` is the id of that attempt's new

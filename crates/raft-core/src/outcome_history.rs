@@ -248,11 +248,13 @@ impl OutcomeHistory {
         self.replay_differed_at
     }
 
-    /// A majority with other nodes in it has agreed as of the entry at `index`, when the history had begun so many times.
-    pub fn confirm(&mut self, index: Index, beginnings: u64) {
+    /// A majority with other nodes in it has agreed as of the entry at `index`, when the history had begun so many times. Returns whether
+    /// that confirms a replay that differed.
+    pub fn confirm(&mut self, index: Index, beginnings: u64) -> bool {
         let is_current = self.beginnings == beginnings;
         self.replay_differed_at
-            .take_if(|at| is_current && index >= *at);
+            .take_if(|at| is_current && index >= *at)
+            .is_some()
     }
 
     fn step(&self, index: Index) -> Option<&Step> {

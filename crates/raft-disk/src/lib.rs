@@ -242,6 +242,9 @@ pub use thread::{
 /// takes another id. It names the cluster, and the last entry whose outcome may be wrong.
 pub const QUARANTINE_FILE: &str = "astray";
 
+/// Like [`QUARANTINE_FILE`], while a replay has given other results than the first run, and no other node has confirmed the new state.
+pub const REPLAY_FILE: &str = "replay-differs";
+
 /// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
 /// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.
 pub const KEEP_FILES: &str = "Whenever you empty a data directory, keep the folder `files` of the file store. Move the rest elsewhere, and \

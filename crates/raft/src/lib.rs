@@ -125,6 +125,7 @@ mod state_machine {
     pub mod apply;
     pub mod comparison;
     pub mod connection;
+    pub mod marker;
     pub mod quarantine;
     pub mod sessions;
     pub mod snapshots;

@@ -509,7 +509,7 @@ impl DaemonState {
     /// Whether a person took this node out of the cluster (rule: an order names one node).
     pub fn is_taken_out(&self, node: NodeId) -> bool {
         let committed = &self.core.borrow().committed;
-        committed.has_left(node) && committed.expelled.contains(&node)
+        committed.taken_out().any(|it| it == node)
     }
 
     pub fn cluster_id(&self) -> Option<ClusterId> {

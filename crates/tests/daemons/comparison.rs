@@ -147,6 +147,14 @@ impl Three {
         self.drifts[number - 1].store(by, Ordering::Release);
     }
 
+    /// Restarts the programs of these nodes, which then drift by so much.
+    fn replay(&self, numbers: &[usize], drift: usize) {
+        for &number in numbers {
+            self.drift(number, drift);
+            self.machines[number - 1].end_life();
+        }
+    }
+
     fn alarm(&self, number: usize, words: &str) -> String {
         self.cluster
             .eventually("an alarm is raised", COMPARED, |cluster| {
@@ -222,25 +230,37 @@ fn a_replay_that_goes_wrong_is_found_though_nobody_writes() {
     }
 }
 
+const REPLAYED: &str = "other results than the first time";
+const REPLAY_MARK: &str = "raft/replay-differs";
+
 #[test]
 fn two_wrong_replays_do_not_outvote_the_right_node() {
-    let three = Three::start();
-    let (cluster, right) = (&three.cluster, leader_of(&three.cluster));
-    let index = cluster.put(right, "abc").unwrap().index;
-    cluster.wait_for_applied(&[1, 2, 3], index, SOON);
+    two_wrong_replays(|_, _| ());
+}
+
+#[test]
+fn two_wrong_replays_do_not_outvote_the_right_node_after_a_restart() {
+    two_wrong_replays(|cluster, number| {
+        cluster.kill_process(number, Process::Raft);
+        cluster.start_process(number, Process::Raft);
+    });
+}
+
+fn two_wrong_replays(after_alarm: fn(&mut Cluster, usize)) {
+    let mut three = Three::start();
+    let right = leader_of(&three.cluster);
+    let index = three.cluster.put(right, "abc").unwrap().index;
+    three.cluster.wait_for_applied(&[1, 2, 3], index, SOON);
     let wrong = three.others(right);
-    let replay = |drift| {
-        for &number in &wrong {
-            three.drift(number, drift);
-            three.machines[number - 1].end_life();
-        }
-    };
     // Without this node, no majority can put the first of the two into quarantine.
-    cluster.signal(right, rustix::process::Signal::STOP);
-    replay(1);
+    three.cluster.signal(right, rustix::process::Signal::STOP);
+    three.replay(&wrong, 1);
     for &number in &wrong {
-        three.alarm(number, "other results than the first time");
+        three.alarm(number, REPLAYED);
+        after_alarm(&mut three.cluster, number);
+        three.alarm(number, REPLAYED);
     }
+    let cluster = &three.cluster;
     cluster.signal(right, rustix::process::Signal::CONT);
     // A new entry makes it compare again. Nothing shows from outside when it has.
     cluster.eventually("it takes an entry", SOON, |it| it.put(right, "d").ok());
@@ -254,12 +274,52 @@ fn two_wrong_replays_do_not_outvote_the_right_node() {
         refused.message().find("state may be wrong")
     });
 
-    replay(0);
+    three.replay(&wrong, 0);
     let total = |number| Some(cluster.query(number, "total", false).ok()?.data);
     for number in wrong {
         cluster.eventually("it is right again", COMPARED, |it| {
             let is_calm = it.status(number)?.alarms.is_empty();
             (is_calm && total(number)? == total(right)?).then_some(())
+        });
+        assert!(!cluster.data(number).join(REPLAY_MARK).exists());
+    }
+}
+
+#[test]
+fn an_operator_accepts_the_new_results_of_all_nodes() {
+    let mut three = Three::start();
+    let written = three.cluster.put(leader_of(&three.cluster), "abc").unwrap();
+    three
+        .cluster
+        .wait_for_applied(&[1, 2, 3], written.index, SOON);
+    // The first node to replay must not find a majority against it.
+    three.cluster.signal(3, rustix::process::Signal::STOP);
+    three.replay(&[1, 2, 3], 1);
+    three.alarm(1, REPLAYED);
+    three.alarm(2, REPLAYED);
+    three.cluster.signal(3, rustix::process::Signal::CONT);
+    three.alarm(3, REPLAYED);
+
+    let cluster = &mut three.cluster;
+    cluster.kill(1);
+    let data = cluster.data(1);
+    let output = cluster.raft_client(&[
+        "--endpoints",
+        &cluster.endpoints(),
+        "recover",
+        "--data",
+        data.to_str().unwrap(),
+    ]);
+    let table = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(table.matches("Beware: its state").count(), 3, "{table}");
+
+    std::fs::remove_file(data.join(REPLAY_MARK)).unwrap();
+    cluster.start_process(1, Process::Member);
+    cluster.start_process(1, Process::Raft);
+    for number in [1, 2, 3] {
+        cluster.eventually("it has the new results, and no alarm", COMPARED, |it| {
+            let is_calm = it.status(number)?.alarms.is_empty();
+            (is_calm && it.query(number, "total", false).ok()?.data == "4").then_some(())
         });
     }
 }

@@ -48,7 +48,7 @@ use crate::node::driver::Driver;
 use crate::peers::discover::{DiskReport, discover_at, introducers, known_at};
 use crate::say;
 use crate::shared::{CallError, DaemonState, Ending, invalid};
-use crate::state_machine::quarantine;
+use crate::state_machine::marker::Marker;
 use crate::state_machine::snapshots::Snapshots;
 
 /// Name of the alarm while this node takes no part in its cluster.
@@ -383,7 +383,7 @@ async fn begin(
         let sentence = format!(
             "the state of this node may be wrong, so no cluster was begun. To use another survivor, run `raft-client recover \
              --withdraw`, stop this node, and recover there. To use this state anyway, remove {}, restart this node, and recover again",
-            quarantine::path(shared).display()
+            Marker::QUARANTINE.path(shared).display()
         );
         return Err((ErrorKind::StateMachineDown, sentence));
     }

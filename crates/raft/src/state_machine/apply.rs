@@ -27,6 +27,7 @@ use crate::shared::stages::Stage;
 use crate::shared::waiters::Answers;
 use crate::shared::{DaemonState, LookAtSessions, MachineView};
 use crate::state_machine::connection::{self, Connection};
+use crate::state_machine::marker::Marker;
 use crate::state_machine::quarantine;
 use crate::state_machine::sessions;
 use crate::state_machine::snapshots::{Snapshots, Taken};
@@ -97,6 +98,11 @@ impl Apply {
         if let Some(wrong_up_to) = quarantine::continue_at_start(&self.shared, cluster).await {
             self.commits.was_astray(wrong_up_to);
         }
+        // So does the doubt after a replay that differed. It must be known before another node can ask for this node's results.
+        match Marker::REPLAY.read_at_start(&self.shared, cluster).await {
+            Some(index) => locked(&self.shared.history).note_other_outcome(index),
+            None => Marker::REPLAY.remove(&self.shared).await,
+        }
         let mut commit_index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
         let mut session_timer = sessions::sweeps(&self.shared);
@@ -156,10 +162,10 @@ impl Apply {
         if std::mem::replace(&mut self.handled_deviations, deviations) != deviations {
             locked(&self.shared.history).forget();
             let index = self.commits.went_astray(self.snapshots.now());
-            return quarantine::write(&self.shared, cluster, index).await;
+            return Marker::QUARANTINE.write(&self.shared, cluster, index).await;
         }
         self.awaits_comparison = false;
-        quarantine::forget(&self.shared).await;
+        Marker::QUARANTINE.remove(&self.shared).await;
         let queries = self.connection.as_ref().map(Connection::queries);
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.queries = queries);
@@ -273,7 +279,7 @@ impl Apply {
         self.clear_poison_if_passed();
         // The file that marks a wrong state stays until a comparison has passed: the new state may be as wrong as the old one.
         if self.shared.machine.borrow().quarantine.is_none() {
-            quarantine::forget(&self.shared).await;
+            Marker::QUARANTINE.remove(&self.shared).await;
         }
         let Some(connection) = &self.connection else {
             return;

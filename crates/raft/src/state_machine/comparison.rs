@@ -34,6 +34,7 @@ use crate::node::disk::Disk;
 use crate::node::links::connect;
 use crate::say;
 use crate::shared::DaemonState;
+use crate::state_machine::marker::Marker;
 use crate::state_machine::quarantine;
 
 /// Name of the alarm while nodes differ and no majority agrees.
@@ -108,6 +109,8 @@ pub struct Comparison {
     ties_in_a_row: u32,
     /// At the last comparison without a majority, entries differed that had not been compared before.
     entries_differed: bool,
+    /// The index that this task has last written to [`Marker::REPLAY`].
+    marked_replay: Option<Index>,
 }
 
 impl Comparison {
@@ -120,6 +123,7 @@ impl Comparison {
             found_wrong_in: None,
             ties_in_a_row: 0,
             entries_differed: false,
+            marked_replay: None,
         }
     }
 
@@ -133,20 +137,24 @@ impl Comparison {
             if let Some((generation, index)) = self.next_to_compare().await {
                 self.compare(generation, index).await;
             }
-            self.warn_of_replay();
+            self.warn_of_replay().await;
         }
     }
 
-    /// Raises or clears the alarm about a replay that differed (rule: checked replay). A quarantine has its own alarm and remedy.
-    fn warn_of_replay(&self) {
-        let serves = self.shared.machine.borrow().quarantine.is_none();
+    /// Writes down that a replay has differed, and raises or clears the alarm about it (rule: checked replay).
+    async fn warn_of_replay(&mut self) {
         let differed_at = locked(&self.shared.history).replay_differed_at();
+        let is_new = std::mem::replace(&mut self.marked_replay, differed_at) != differed_at;
+        if is_new && let Some((cluster, index)) = self.shared.cluster_id().zip(differed_at) {
+            Marker::REPLAY.write(&self.shared, cluster, index).await;
+        }
+        // A quarantine has its own alarm and remedy.
+        let serves = self.shared.machine.borrow().quarantine.is_none();
         let sentence = differed_at.filter(|_| serves).map(|index| {
             format!(
                 "the state machine has run the entries up to {index} again, with other results than the first time, and may give wrong \
-                 answers. The program has changed, restores snapshots wrongly, or uses something besides the entries. Do not \
-                 restart this node yet: its state could then replace the right one on other nodes. Stop the clients, and follow \
-                 \"A replay with other results\" in scripts/README.md"
+                 answers. The program has changed, restores snapshots wrongly, or uses something besides the entries. Stop the clients, \
+                 and follow \"A replay with other results\" in scripts/README.md"
             )
         });
         self.shared.alarm(REPLAY_ALARM, sentence);
@@ -231,8 +239,11 @@ impl Comparison {
                 self.compared_up_to = (generation, index);
                 self.entries_differed = false;
                 // The only voter is a majority alone, and cannot confirm its own replay.
-                if !quarantine::is_only_voter(self.shared.id, &configuration) {
-                    locked(&self.shared.history).confirm(index, generation);
+                if !quarantine::is_only_voter(self.shared.id, &configuration)
+                    && locked(&self.shared.history).confirm(index, generation)
+                {
+                    self.marked_replay = None;
+                    Marker::REPLAY.remove(&self.shared).await;
                 }
                 self.shared.alarm(TORN_ALARM, None);
                 quarantine::end(&self.shared, index);

@@ -1,17 +1,13 @@
 //! A state machine whose state is wrong answers no clients (rule: deviating state), also after this node has started again.
 //! [`crate::state_machine::comparison`] finds it out, and [`raft_node::commits`] decides what the state machine needs.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Configuration, Index, NodeId};
-use raft_disk::recovery::Stage;
-use raft_disk::{QUARANTINE_FILE, RealDisk};
-use wire::task::spawn_blocking;
 
-use crate::node::directory::FOLDER;
 use crate::say;
 use crate::shared::DaemonState;
+use crate::state_machine::marker::Marker;
 
 /// Name of the alarm while this node's state is wrong.
 const ALARM: &str = "state-astray";
@@ -90,75 +86,15 @@ pub fn is_only_voter(node: NodeId, configuration: &Configuration) -> bool {
     configuration.all_voters() == [node].into()
 }
 
-/// The file that makes a quarantine outlast a restart.
-pub fn path(shared: &DaemonState) -> PathBuf {
-    shared.config.data_dir.join(FOLDER).join(QUARANTINE_FILE)
-}
-
-/// Writes down, durably, that the state is wrong up to the entry at `index`. The next start finds it, also after a power cut.
-pub async fn write(shared: &DaemonState, cluster: ClusterId, index: Index) {
-    let folder = shared.config.data_dir.join(FOLDER);
-    let write = move || {
-        let content = format!("{cluster} {index}");
-        raft_disk::replace(
-            &RealDisk::open(folder)?,
-            QUARANTINE_FILE,
-            content.as_bytes(),
-        )
-    };
-    if let Ok(Err(failure)) = spawn_blocking(write).await {
-        say!(
-            warn,
-            "COMPARE",
-            "after a restart this node will not know that its state is wrong: {failure}"
-        );
-    }
-}
-
-/// What [`write()`] has written. `None`: the file is damaged, or cannot be read.
-async fn read(shared: &DaemonState) -> Option<(ClusterId, Index)> {
-    let content = tokio::fs::read_to_string(path(shared)).await.ok()?;
-    let (cluster, index) = content.split_once(' ')?;
-    Some((cluster.parse().ok()?, index.parse().ok()?))
-}
-
-/// The state is not in doubt any more.
-pub async fn forget(shared: &DaemonState) {
-    // Mostly there is no such file.
-    let _ = tokio::fs::remove_file(path(shared)).await;
-}
-
-/// At the start of the daemon, resumes a quarantine: if this node's state machine was found to differ from the majority before the
-/// restart, it must still not answer clients. A marker file records that as `<cluster id> <index>`, with the last entry whose result
-/// may be wrong. Returns that index, or `None` if there is no quarantine to resume.
+/// At the start of the daemon, resumes a quarantine that the restart has interrupted. Returns the last entry whose result may be wrong, or
+/// `None` if there is no quarantine to resume.
 pub async fn continue_at_start(shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
-    if !config::may_exist(&path(shared)) {
-        return None;
-    }
-    let index = match read(shared).await {
-        Some((its_cluster, _)) if its_cluster != cluster => return None,
-        Some((_, index)) => index,
-        // The result of any entry may be wrong. If a leader cuts off the end of this log, the quarantine lasts until the log is as long
-        // again, or until the next start.
-        None => {
-            let advice = "cannot be read. If the state is not replaced soon, restart this node";
-            say!(warn, "COMPARE", "{} {advice}", path(shared).display());
-            shared.core().last
-        }
-    };
-    // A promise alone is not enough: it can be withdrawn, and another survivor may have the right state.
-    let begins_cluster = shared
-        .recovery_promise()
-        .is_some_and(|it| it.stage == Stage::Begun);
-    // Learners count: voters that have stopped become learners, and bring the right state when they return.
-    if begins_cluster || shared.core().latest.members().len() < 2 {
-        return None; // This node cannot get a better state.
-    }
+    let index = Marker::QUARANTINE.read_at_start(shared, cluster).await?;
     let sentence = format!(
         "{STATE_DIFFERS}: it was found out before this node started again. It answers no clients until it has the state of \
          another node. If it is the only voter and cannot get one, let another node take over: `raft-client leave` this one. If all \
          other nodes are lost, remove {} and restart this node: it then serves its own state",
-        path(shared).display()
+        Marker::QUARANTINE.path(shared).display()
     );
     shared.machine.send_modify(|it| it.wrong_at = index);
     // Sets the quarantine, and raises its alarm.
