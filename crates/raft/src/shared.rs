@@ -492,7 +492,9 @@ impl DaemonState {
     /// opened anew, because the others close them when the earlier certificate ends, or they may be in plain text.
     pub fn renewals(&self) -> u64 {
         let renewals = self.identity().map_or(0, |identity| identity.renewals());
-        renewals + self.agreement.borrow().ready.len() as u64
+        let agreement = self.agreement.borrow();
+        // The end of the switch to TLS empties `ready`. That must not give an earlier number again.
+        renewals + agreement.ready.len() as u64 + (u64::from(agreement.closed) << 32)
     }
 
     /// Whether this node knows the members of its cluster, and `node` is none of them: it was removed, or was never taken in.
@@ -772,6 +774,16 @@ pub mod tests {
         for token in ["", "leeky-"] {
             assert!(known(token).is_err(), "{token}");
         }
+    }
+
+    #[test]
+    fn streams_from_before_the_switch_to_tls_are_renewed_after_it() {
+        let shared = new_node();
+        let before = shared.renewals();
+        shared
+            .agreement
+            .send_modify(|it| Arc::make_mut(it).closed = true);
+        assert_ne!(shared.renewals(), before);
     }
 
     #[test]
