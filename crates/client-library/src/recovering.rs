@@ -415,6 +415,11 @@ impl Survivors {
                 text += "    Beware: its state was found to differ from that of the others. Prefer another node, if one is left\n";
             }
         }
+        // Old nodes ask only their members and introducers for a successor (rule: old nodes after a recovery).
+        if self.stopped.as_ref().is_some_and(|it| it.has_left) {
+            text += "  Beware: the node of this directory had left the cluster, and lacks all later writes. Old nodes that start may not \
+                     ask it, and would then take writes as the old cluster. Before you start one, name this node in its `Introducers`\n";
+        }
         // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");

@@ -107,6 +107,8 @@ pub struct Stopped {
     pub promised: Option<Recovery>,
     /// If its daemons were started again, the node could still vote in the old cluster.
     pub may_vote: bool,
+    /// The node was removed from the old cluster, by an operator or otherwise.
+    pub has_left: bool,
     /// Set if the log lacks entries that the node has once acknowledged, under this id or a later one.
     pub lost: Option<MemoryLost>,
     /// No daemon can start on the directory until these are dropped.
@@ -214,6 +216,8 @@ impl Stopped {
             Ok::<_, DiskError>(text.contains(&node.to_string()))
         };
         let is_out = marker_names_node(RETIRED_FILE)? || marker_names_node(TAKEN_OUT_FILE)?;
+        // A log in a renamed folder is no longer in use.
+        let has_left = is_out || name != RAFT_FOLDER;
         // The witness file records how far the log once reached. `lost` is set if the log is now shorter.
         let witness = Witness::read(&*member)?.filter(|witness| witness.node_id == node);
         let (term, last) = (log.hard_state.current_term, log.last);
@@ -222,9 +226,8 @@ impl Stopped {
         // is about this node and this cluster, and the recovery has not ended.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
-            // Whether the node could still vote in the old cluster if it were started. A log in a renamed folder is no longer
-            // in use.
-            may_vote: name == RAFT_FOLDER && !is_out && lost.is_none(),
+            may_vote: !has_left && lost.is_none(),
+            has_left,
             data,
             member,
             log: folder,

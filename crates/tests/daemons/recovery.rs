@@ -241,6 +241,27 @@ fn a_stopped_node_begins_a_new_cluster_with_its_directory() {
 }
 
 #[test]
+fn a_recovery_from_a_node_that_has_left_warns_of_old_nodes() {
+    let mut cluster = Cluster::started(4, 4);
+    cluster.wait_for_voters(3, SOON);
+    let last = cluster.put(1, "PUT last one").unwrap().index;
+    cluster.wait_for_applied(&[1, 2, 3, 4], last, SOON);
+    cluster.eventually("it leaves", SOON, |it| {
+        it.raft_client(&["leave", "n1"])
+            .status
+            .success()
+            .then_some(())
+    });
+    cluster.exited(1, Process::Raft, SOON);
+    cluster.numbers().for_each(|node| cluster.kill(node));
+    for (node, has_left) in [(1, true), (2, false)] {
+        let data = cluster.data(node).display().to_string();
+        let said = refused(&recover(&cluster, node, &["--data", &data]));
+        assert_eq!(said.contains("had left the cluster"), has_left, "{said}");
+    }
+}
+
+#[test]
 fn nodes_that_return_while_the_person_is_asked_stop_the_recovery() {
     let mut cluster = Cluster::new(3);
     lose_majority(&mut cluster);
