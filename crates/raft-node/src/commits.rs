@@ -241,6 +241,8 @@ pub struct Commits {
     must_record_again: bool,
     /// The highest entry that was ever recorded. It stays when the apply state begins anew.
     ran_up_to: Index,
+    /// See [`Commits::ran_before_start`].
+    ran_before_start: Index,
 }
 
 enum Stage {
@@ -294,6 +296,7 @@ impl Commits {
             last_divergence: (Time(0), 0), // (when, how often in a row) the state was found to differ.
             must_record_again: false,
             ran_up_to: 0,
+            ran_before_start: 0,
         }
     }
 
@@ -836,8 +839,13 @@ impl Commits {
             return Some("it has no command, so something else fails, such as a timer");
         }
         // Nodes that restart would drop this command, and the others would keep it.
-        let has_run = index <= self.ran_up_to.max(epoch.applied);
+        let has_run = index <= self.ran_up_to.max(self.ran_before_start).max(epoch.applied);
         has_run.then_some("its command has run before, and a client may have its result")
+    }
+
+    /// Before this start of the daemon, a state machine of this node has run all entries up to `index` (rule: skipped entry).
+    pub fn ran_before_start(&mut self, index: Index) {
+        self.ran_before_start = index;
     }
 
     /// The entry at which the state machine fails each time (rule: skipped entry).

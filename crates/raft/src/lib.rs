@@ -126,6 +126,7 @@ mod state_machine {
     pub mod comparison;
     pub mod connection;
     pub mod marker;
+    pub mod progress;
     pub mod quarantine;
     pub mod sessions;
     pub mod snapshots;

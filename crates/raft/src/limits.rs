@@ -250,6 +250,9 @@ pub const END_PATIENCE: Duration = Duration::from_secs(5);
 /// the first entry that differs mostly takes some milliseconds more.
 pub const COMPARE_INTERVAL: Duration = Duration::from_millis(1500);
 
+/// The least time between two writes of the file that says how far the state machine has run the log.
+pub const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
+
 /// A node asks the others so much later about what it has applied itself, because they may be a little behind.
 pub const COMPARE_DELAY: Duration = Duration::from_millis(200);
 

@@ -55,6 +55,7 @@ use crate::shared::securing::{note_plain_text, without_certificate};
 use crate::shared::{DaemonState, Ending};
 use crate::state_machine::apply::Apply;
 use crate::state_machine::comparison::Comparison;
+use crate::state_machine::progress;
 use crate::state_machine::snapshots::Snapshots;
 
 /// The largest number of threads for the daemon's tasks. No task blocks its thread, and the disk has a thread of its
@@ -567,6 +568,8 @@ fn spawn_tasks(
     guard("the driver", wire::task::spawn(driver));
     // Gives committed entries to the state machine.
     guard("digest_commits", wire::task::spawn(apply.run()));
+    let progress = progress::keep(shared.clone());
+    guard("the record of applied entries", wire::task::spawn(progress));
     // Follows the gossip daemon, and fills `view`.
     let members = membership::run(shared.clone(), view_sender);
     guard("the view of the members", wire::task::spawn(members));

@@ -384,16 +384,27 @@ fn skip(cluster: &Cluster, index: u64) -> Result<tonic::Response<pb::SkipReply>,
 #[test]
 fn an_acknowledged_entry_is_not_skipped_when_a_changed_program_fails_at_it() {
     let fragile = Arc::new(AtomicBool::new(false));
-    let (cluster, machine) = with_counter(&fragile);
-    cluster.put(1, "POISON").unwrap();
+    let (mut cluster, machine) = with_counter(&fragile);
+    cluster.put(1, "a").unwrap();
+    let index = cluster.put(1, "POISON").unwrap().index;
+    let record = cluster.data(1).join("raft/applied");
+    cluster.eventually("it is written down that the entry has run", SOON, |_| {
+        let text = std::fs::read_to_string(&record).ok()?;
+        (text.split_once(' ')?.1.parse::<u64>().ok()? >= index).then_some(())
+    });
     fragile.store(true, Ordering::Release);
     machine.end_life();
-    let index = failing_entry(&cluster, "cannot be skipped");
-    let refusal = skip(&cluster, index).unwrap_err();
-    assert!(refusal.message().contains("has run before"), "{refusal}");
+    // Each start runs the entries before the failing one again, which must not lower the record.
+    for _ in 0..3 {
+        assert_eq!(failing_entry(&cluster, "cannot be skipped"), index);
+        let refusal = skip(&cluster, index).unwrap_err();
+        assert!(refusal.message().contains("has run before"), "{refusal}");
+        cluster.kill_process(1, Process::Raft);
+        cluster.start_process(1, Process::Raft);
+    }
     fragile.store(false, Ordering::Release);
     cluster.eventually("it answers", SOON, |it| it.query(1, "total", false).ok());
-    assert_eq!(total(&cluster), 6);
+    assert_eq!(total(&cluster), 7);
 }
 
 #[test]

@@ -289,6 +289,11 @@ fn only_a_command_that_has_never_run_may_be_skipped() {
     apply(&mut commits, (1, 1));
     let why = why_not_skip(&mut commits, 0).unwrap();
     assert!(why.contains("has run before"), "{why}");
+    // The daemon has restarted, too.
+    let mut commits = begun(&here);
+    commits.ran_before_start(1);
+    let why = why_not_skip(&mut commits, 0).unwrap();
+    assert!(why.contains("has run before"), "{why}");
 }
 
 #[test]

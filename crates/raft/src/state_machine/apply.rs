@@ -28,6 +28,7 @@ use crate::shared::waiters::Answers;
 use crate::shared::{DaemonState, LookAtSessions, MachineView};
 use crate::state_machine::connection::{self, Connection};
 use crate::state_machine::marker::Marker;
+use crate::state_machine::progress;
 use crate::state_machine::quarantine;
 use crate::state_machine::sessions;
 use crate::state_machine::snapshots::{Snapshots, Taken};
@@ -103,6 +104,8 @@ impl Apply {
             Some(index) => locked(&self.shared.history).note_other_outcome(index),
             None => Marker::REPLAY.remove(&self.shared).await,
         }
+        let ran_up_to = progress::read(&self.shared, cluster).await;
+        self.commits.ran_before_start(ran_up_to);
         let mut commit_index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
         let mut session_timer = sessions::sweeps(&self.shared);
@@ -634,7 +637,7 @@ impl Apply {
 /// The alarm about an entry at which the state machine keeps failing. `reason` is its last error.
 fn poison_alarm(poison: FailingEntry, reason: &str, is_timer_due: bool) -> String {
     let index = poison.index;
-    // After a restart, this node may not know that the entry has run.
+    // The entry may have run on other nodes, or here just before a crash.
     let warning =
         "To skip an entry that an earlier program has run would lose an acknowledged write";
     let skip = format!("have the entry left out for good with `raft-client skip {index}`");

@@ -1,4 +1,4 @@
-//! The marker files by which a node remembers, across a restart, that the state of its state machine may be wrong.
+//! The marker files by which a node remembers something about its state machine across a restart.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::node::directory::FOLDER;
 use crate::say;
 use crate::shared::DaemonState;
 
-/// A file in the folder of the log. It holds `<cluster id> <index>`, with the last entry whose result may be wrong.
+/// A file in the folder of the log. It holds `<cluster id> <index>`, with the last entry that it is about.
 #[derive(Clone, Copy)]
 pub struct Marker(&'static str);
 
@@ -21,6 +21,9 @@ impl Marker {
 
     /// A replay has differed from the first run, and no other node has confirmed it (rule: checked replay).
     pub const REPLAY: Marker = Marker(REPLAY_FILE);
+
+    /// The entries have run (rule: skipped entry). [`super::progress`] writes this one.
+    pub const APPLIED: Marker = Marker("applied");
 
     pub fn path(self, shared: &DaemonState) -> PathBuf {
         shared.config.data_dir.join(FOLDER).join(self.0)
@@ -70,8 +73,8 @@ impl Marker {
         (!begins_cluster && !is_alone).then_some(index)
     }
 
-    /// `None`: the file is damaged, or cannot be read.
-    async fn read(self, shared: &DaemonState) -> Option<(ClusterId, Index)> {
+    /// `None`: the file is missing or damaged, or cannot be read.
+    pub async fn read(self, shared: &DaemonState) -> Option<(ClusterId, Index)> {
         let content = tokio::fs::read_to_string(self.path(shared)).await.ok()?;
         let (cluster, index) = content.split_once(' ')?;
         Some((cluster.parse().ok()?, index.parse().ok()?))

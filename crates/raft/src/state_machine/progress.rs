@@ -1,0 +1,60 @@
+//! Remembers across a restart how far the state machine has run the log (rule: skipped entry).
+//!
+//! A changed program may fail at an old entry when it builds its state again. Without this file, a node that has restarted would take
+//! that entry for a new one, and let an operator skip an acknowledged write.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+
+use raft_core::{ClusterId, Index};
+use wire::task::spawn_blocking;
+
+use crate::limits::PROGRESS_PAUSE;
+use crate::say;
+use crate::shared::DaemonState;
+use crate::state_machine::marker::Marker;
+
+/// The last entry that a state machine of this node is known to have run. 0: the file is missing, damaged, or of another cluster.
+pub async fn read(shared: &DaemonState, cluster: ClusterId) -> Index {
+    let found = Marker::APPLIED.read(shared).await;
+    found.filter(|it| it.0 == cluster).map_or(0, |it| it.1)
+}
+
+/// Keeps the file up to date, for as long as the daemon runs. Its index never falls, also while a state machine runs old entries again.
+///
+/// The file is not synced, and no client waits for it. An older index only means that fewer entries are protected.
+pub async fn keep(shared: Arc<DaemonState>) {
+    let Some(cluster) = shared.wait_for_cluster().await else {
+        return;
+    };
+    let (mut machine, mut written) = (shared.machine.subscribe(), read(&shared, cluster).await);
+    loop {
+        written = match machine.wait_for(|it| it.recorded > written).await {
+            Ok(machine) => machine.recorded,
+            Err(_) => return,
+        };
+        // All texts have one length, so that a single write replaces the last one.
+        let (path, text) = (
+            Marker::APPLIED.path(&shared),
+            format!("{cluster} {written:020}"),
+        );
+        let write = move || {
+            let file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(path)?;
+            file.write_all_at(text.as_bytes(), 0)
+        };
+        // The log is in the same folder, and raises the alarm about a disk that fails.
+        if let Ok(Err(error)) = spawn_blocking(write).await {
+            say!(
+                debug,
+                "SKIP",
+                "cannot write down that entry {written} has run: {error}"
+            );
+        }
+        tokio::time::sleep(PROGRESS_PAUSE).await;
+    }
+}
