@@ -229,6 +229,8 @@ mutants! {
         ReadJoinsAsk,
         /// A leader answers reads without asking whether it leads.
         ReadWithoutRound,
+        /// A leader answers a follower's question at once, also if the two are no majority.
+        AskConfirmsAlone,
         /// The answer to an earlier question serves the present one.
         AnyAnswerToRead,
         /// Questions of a follower bear the same number, again and again.

@@ -3,7 +3,7 @@
 //! A leader that answers a read must be sure that it still leads. It remembers its commit index, sends a
 //! *round* of heartbeats, and waits for the answers of a majority. A read uses only a round that began after
 //! the read arrived (rule: confirmed reads): reads that arrive while a round is under way share the next one. A
-//! follower asks its leader, by the same rule.
+//! follower asks its leader, by the same rule. Its question counts as its own answer, so one of three voters needs no round.
 
 use std::time::Duration;
 
@@ -193,8 +193,16 @@ impl Raft {
 
     // ---- leader ----
 
-    /// A follower asks.
+    /// A follower asks, in the present term. It has sent the question after its reads arrived, so it had not voted for a later leader
+    /// by then, and neither has this node. If these two are a majority, a round of heartbeats would prove nothing more (rule:
+    /// confirmed reads).
     pub(crate) fn on_read_index(&mut self, from: NodeId, ask: u64) {
+        if let Some(index) = self.index_for_reads()
+            && self.is_confirmed_by(|voter| voter == from || test_injects_bug!(AskConfirmsAlone))
+        {
+            let term = self.term();
+            return self.send(from, Message::ReadIndexReply { term, ask, index });
+        }
         let deadline = self.now + self.options.elect_timeout_max;
         if let Some(leading) = self.leading_mut()
             && leading.reads.reads.len() < MAX_WAITING_READS
@@ -205,14 +213,25 @@ impl Raft {
         }
     }
 
+    /// The commit index of a leader. `None` until it has committed the no-op of its term, because that index may be too low before
+    /// (rule: reads of a new leader).
+    fn index_for_reads(&self) -> Option<Index> {
+        let has_noop = self.commit_index >= self.leading()?.noop_index;
+        (has_noop || test_injects_bug!(ReadBeforeOwnTerm)).then_some(self.commit_index)
+    }
+
+    /// Whether this leader and the voters that have confirmed it are a majority. Learners do not count (rule: confirmed reads), nor do
+    /// *suspects*: voters whose disk may have lost data.
+    fn is_confirmed_by(&self, has_confirmed: impl Fn(NodeId) -> bool) -> bool {
+        self.majority_of(|it| it == self.id || (!self.is_suspect(it) && has_confirmed(it)))
+    }
+
     /// ReadIndex (§6.4): begins a numbered round of heartbeats for the waiting reads. Answers from a majority prove that this
     /// node was still the leader after the reads arrived, so they may be served at the present commit index.
     ///
-    /// Does nothing while another round is in flight. Also waits until this leader has committed the no-op of its term, because
-    /// its commit index may be too low before that (rule: reads of a new leader).
+    /// Does nothing while another round is in flight.
     pub(crate) fn start_read_round(&mut self) {
-        let index = self.commit_index;
-        let Some(leading) = self.leading_mut() else {
+        let (Some(index), Some(leading)) = (self.index_for_reads(), self.leading_mut()) else {
             return;
         };
         let pending = &mut leading.reads;
@@ -220,9 +239,7 @@ impl Raft {
         if test_injects_bug!(ReadJoinsRound) && pending.round.is_some() {
             pending.reads.under_way.append(&mut pending.reads.waiting);
         }
-        let is_due = pending.round.is_none() && !pending.reads.waiting.is_empty();
-        let awaits_noop = index < leading.noop_index && !test_injects_bug!(ReadBeforeOwnTerm);
-        if !is_due || awaits_noop {
+        if pending.round.is_some() || pending.reads.waiting.is_empty() {
             return;
         }
         pending.rounds += 1;
@@ -240,7 +257,7 @@ impl Raft {
 
     /// ReadIndex (§6.4): ends the present round of heartbeats if a majority of the voters has answered it. This proves that
     /// this node still leads. Each read of the round is then given the index at which it may be served, and the next round
-    /// begins. Learners do not count (rule: confirmed reads), nor do *suspects*: voters whose disk may have lost data.
+    /// begins.
     pub(crate) fn confirm_reads(&mut self) {
         let Some(leading) = self.leading() else {
             return;
@@ -248,11 +265,8 @@ impl Raft {
         let Some(Round { number, index }) = leading.reads.round else {
             return;
         };
-        let confirmed = self.majority_of(|voter| {
-            let answered = |progress: &Progress| progress.round >= number;
-            voter == self.id
-                || (!self.is_suspect(voter) && leading.progress.get(&voter).is_some_and(answered))
-        });
+        let answered = |progress: &Progress| progress.round >= number;
+        let confirmed = self.is_confirmed_by(|it| leading.progress.get(&it).is_some_and(answered));
         if !confirmed && !test_injects_bug!(ReadWithoutRound) {
             return;
         }

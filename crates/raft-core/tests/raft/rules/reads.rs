@@ -114,6 +114,59 @@ fn voters_confirm_of_both_halves() {
     );
 }
 
+/// Rule: confirmed reads. The question of a voter counts as its confirmation, and as that of nobody else.
+#[test]
+fn a_question_needs_no_round_if_its_sender_and_the_leader_are_a_majority() {
+    let with = |base: Configuration| {
+        let mut one = One::with(1, base, &[1], Options::default());
+        one.elect();
+        let term = one.raft.term();
+        for peer in [2, 4] {
+            one.hear_only(peer, ack(term, 2));
+        }
+        one
+    };
+    let is_answered = |one: &mut One, from, term| {
+        let effects = one.hear_only(from, Message::ReadIndex { term, ask: 70 });
+        let is_reply = |it: &Message| matches!(it, Message::ReadIndexReply { ask: 70, .. });
+        sent(&effects).iter().any(|(_, message)| is_reply(message))
+    };
+    let three = || Configuration {
+        learners: voters(&[7]),
+        ..configuration(&[1, 2, 3])
+    };
+    for (base, from, expected) in [
+        (three(), 3, true),
+        (three(), 7, false),
+        (three(), 9, false),
+        (configuration(&[1, 2, 3, 4, 5]), 2, false),
+    ] {
+        let mut one = with(base);
+        let term = one.raft.term();
+        assert_eq!(is_answered(&mut one, from, term), expected, "node {from}");
+    }
+    // While five voters become three, two nodes are a majority only of the new ones.
+    let mut one = One::leader(1, &[1, 2, 3, 4, 5], &[1]);
+    for (request, node) in [(1, node(2)), (2, node(3))] {
+        one.settle(Input::Leave { request, node });
+    }
+    one.all_ack();
+    one.wait(milliseconds(500));
+    assert!(one.raft.configuration().1.is_joint());
+    let term = one.raft.term();
+    assert!(!is_answered(&mut one, 4, term));
+    // The sender may have been in an earlier term, or its disk may have forgotten a vote for a later leader.
+    let mut one = with(three());
+    let term = one.raft.term();
+    assert!(!is_answered(&mut one, 2, term - 1));
+    assert_eq!(challenges(&one.settle(hello(2, 8, term, 1, false))), 1);
+    assert!(!is_answered(&mut one, 2, term));
+    // It confirms nothing for a read that has arrived at the leader: the question may be older than that read.
+    read(&mut one, 5);
+    let effects = one.hear_only(3, Message::ReadIndex { term, ask: 71 });
+    assert_eq!(read_ready(&effects), None);
+}
+
 /// Rule: confirmed reads. A round dies with the term: an answer of the same leader's earlier term confirms
 /// nothing.
 #[test]
