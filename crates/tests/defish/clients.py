@@ -14,12 +14,14 @@ import urllib.error
 import urllib.parse
 import urllib.request
 import zlib
+from datetime import datetime, timedelta, timezone
 from email.header import decode_header
+from email.utils import format_datetime
 from xml.etree import ElementTree
 
 import boto3
 from boto3.s3.transfer import TransferConfig
-from botocore.auth import HmacV1QueryAuth, S3SigV4Auth, S3SigV4QueryAuth
+from botocore.auth import HmacV1Auth, HmacV1QueryAuth, S3SigV4Auth, S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.client import Config
 from botocore.exceptions import ClientError
@@ -143,11 +145,15 @@ def files():
         assert got["ContentEncoding"] == encodings, got
     assert other.get_object_attributes(Bucket="one", Key="packed", ObjectAttributes=["ETag"])["LastModified"] == got["LastModified"]
     # boto3 takes only ASCII in `Metadata`. It sends other headers as UTF-8, and reads them as Latin-1.
-    unchecked = client(sys.argv[1])
-    unchecked.meta.events.register("before-call.s3", lambda params, **_: params["headers"].update({"x-amz-meta-who": "Zoë 日本"}))
+    unchecked, metadata = client(sys.argv[1]), {"x-amz-meta-who": "Zoë", "x-amz-meta-where": "日本"}
+    unchecked.meta.events.register("before-call.s3", lambda params, **_: params["headers"].update(metadata))
     unchecked.put_object(Bucket="one", Key="packed", Body=b"")
     got = other.head_object(Bucket="one", Key="packed")
-    assert got["Metadata"]["who"].encode("latin-1").decode() == "Zoë 日本", got
+    assert (got["Metadata"]["who"], decode_header(got["Metadata"]["where"])) == ("Zoë", [("日本".encode(), "utf-8")]), got
+    # Other clients get the bytes that were sent.
+    for agent in ("rclone/v1.60", "aiobotocore/2.12.1 md/Botocore#1.34.51 ua/2.0 lang/python#3.11.8"):
+        got = answer_to("GET", one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "packed"}), {"User-Agent": agent})
+        assert {name: got.getheader(name).encode("latin-1").decode() for name in metadata} == metadata
 
 
 def chunks():
@@ -163,6 +169,14 @@ def chunks():
         S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
         assert status_of(urllib.request.Request(request.url, data, dict(request.headers), method="PUT")) == status, len(data)
     assert body(other.get_object(Bucket="one", Key="chunk")) == large
+    # A proxy has dropped the length. Then only a signed hash shows that the body is whole.
+    signed = AWSRequest("PUT", sys.argv[1] + "/one/chunk", data=large[:MIB])
+    S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
+    assert answer_to("PUT", signed.url, signed.headers, iter([large[:MIB]])).status == 200
+    assert answer_to("PUT", signed.url, signed.headers, iter([large[:5000]])).status == 400
+    unsigned = one.generate_presigned_url("put_object", Params={"Bucket": "one", "Key": "chunk"})
+    assert answer_to("PUT", unsigned, {"Transfer-Encoding": "chunked"}, b"1\r\nx\r\n0\r\n\r\n").status == 411
+    assert body(other.get_object(Bucket="one", Key="chunk")) == large[:MIB]
 
 
 def conditions():
@@ -499,7 +513,6 @@ def refusals():
     assert post_form("form") == 204 and body(other.get_object(Bucket="one", Key="form")) == b"meow"
     assert post_form("dated", Expires="Tue, 01 Jan 2030 00:00:00 GMT") == 204
     assert other.head_object(Bucket="one", Key="dated")["Expires"].year == 2030
-    assert post_form("${filename}") == 501
     assert post_form("form", "woof", {"If-None-Match": "*"}) == 501
     # Each piece that comes from the network ends as if a boundary began.
     assert post_form("form", "\r" * 8 * MIB) == 204 and body(other.get_object(Bucket="one", Key="form")) == b"\r" * 8 * MIB
@@ -509,20 +522,57 @@ def refusals():
     assert status_of(urllib.request.Request(sys.argv[1] + "/one", b"", too_long)) == 400
 
 
+def forms():
+    # The content of the file stays as it is.
+    for path in ("cat ü.jpg", "C:\\photos\\cat ü.jpg", "../cat ü.jpg"):
+        assert post_form("forms/${filename}", "${filename}", file_name=path) == 204, path
+        assert body(other.get_object(Bucket="one", Key="forms/cat ü.jpg")) == b"${filename}"
+        one.delete_object(Bucket="one", Key="forms/cat ü.jpg")
+    content = '${filename}; name="file"; filename="dog"'
+    assert post_form("form", content, file_name=None) == 204 and body(other.get_object(Bucket="one", Key="form")) == content.encode()
+    for unusable in ("", "folder/", "x" * 1025):
+        assert post_form("forms/${filename}", file_name=unusable) == 400, unusable
+    # The policy judges the name that the file gets.
+    assert post_form("forms/cat", changed={"key": "forms/${filename}"}, file_name="dog") == 403
+    assert post_form("forms/cat", changed={"bucket": "bare"}) == 403
+    assert post_form("forms/cat", changed={"signature": None, "x-amz-signature": None}) == 400
+    assert one.list_objects_v2(Bucket="one", Prefix="forms/")["KeyCount"] == 0
+
+
+def old_signatures():
+    """Nobody can repeat a request with a signature of version 2 later."""
+    now, zone = datetime.now(timezone.utc), timezone(timedelta(hours=9))
+    for date, status, code in [
+        (format_datetime(now, usegmt=True), 200, b""),
+        (format_datetime(now.astimezone(zone)), 200, b""),
+        (format_datetime(now.replace(tzinfo=zone)), 403, b"RequestTimeTooSkewed"),
+        (format_datetime(now + timedelta(hours=1)), 403, b"RequestTimeTooSkewed"),
+        ("Fri, 31 Dec 9999 23:59:59 -0100", 403, b"RequestTimeTooSkewed"),
+        ("yesterday", 403, b"AccessDenied"),
+    ]:
+        request, signer = AWSRequest("GET", sys.argv[1] + "/one/c"), HmacV1Auth(boto3.Session().get_credentials())
+        signer._get_date = lambda date=date: date
+        signer.add_auth(request)
+        answer = answer_to("GET", request.url, request.headers)
+        assert answer.status == status and code in answer.read(), date
+
+
 def post_form(*arguments, **fields):
     return answer_to_form(*arguments, **fields).status
 
 
-def answer_to_form(name, content="meow", headers=(), **more):
-    """Sends a file as a browser does."""
+def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=(), **more):
+    """Sends a file as a browser does. The fields in `changed` are set, or with None removed, after the form was signed."""
     form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
-    fields = [(f'"{field}"', value) for field, value in form["fields"].items()] + [('"file"; filename="cat"', content)]
+    fields = [(f'"{field}"', value) for field, value in {**form["fields"], **dict(changed)}.items() if value is not None]
+    fields.append(('"file"' if file_name is None else f'"file"; filename="{file_name}"', content))
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
     headers = {"Content-Type": "multipart/form-data; boundary=cut", **dict(headers)}
     return answer_to("POST", form["url"], headers, text.encode())
 
 
 one.create_bucket(Bucket="one")
-for part in (files, chunks, conditions, races, listings, uploads, addresses, signed_headers, answers_to_uploads, access_lists, refusals):
+operations = (files, chunks, conditions, races, listings, uploads, addresses, signed_headers, answers_to_uploads, access_lists)
+for part in (*operations, refusals, forms, old_signatures):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -11,6 +11,7 @@ use axum::http::HeaderMap;
 use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
+use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
 use super::request::Request;
 use crate::node::Node;
@@ -88,10 +89,10 @@ pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
     }
     let date = text("x-amz-date").or(text("date")).unwrap_or_default();
     // s3cmd writes the time zone as a number.
-    let date = httpdate::parse_http_date(&date.replace("+0000", "GMT"));
-    let date = date.map_err(|_| s3_error!(AccessDenied, "the request has no date"))?;
-    // For a date in the future, the error says how far away it is.
-    if date.elapsed().unwrap_or_else(|early| early.duration()) > AGE_MAX {
+    let date = OffsetDateTime::parse(date, &Rfc2822).ok();
+    let date = date.filter(|it| it.unix_timestamp() >= 0);
+    let date = date.ok_or_else(|| s3_error!(AccessDenied, "the request has no valid date"))?;
+    if (OffsetDateTime::now_utc() - date).abs() > AGE_MAX {
         let sentence = "compare your clock with that of the server";
         return Err(s3_error!(RequestTimeTooSkewed, "{sentence}"));
     }

@@ -4,15 +4,53 @@ use std::sync::{Arc, OnceLock};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::response::IntoResponse as _;
-use defish_core::model::Role;
+use bytes::Bytes;
+use defish_core::{limits::KEY_BYTES, model::Role};
 use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
-use s3s::{Body, S3, S3Request, s3_error};
+use s3s::{Body, S3, S3Request, S3Result, s3_error};
 
 use super::headers::{headers_to_keep, set, set_from_client, with_header};
 use super::request::{Response, location};
 use super::xml::{DECLARATION, Xml};
 use super::{checks::Checks, storing::Put, unsupported::check_headers};
 use crate::node::Node;
+
+/// In the fields of a form, this stands for the name that the file has in the browser.
+const FILE_NAME: &str = "${filename}";
+
+/// It is replaced at most so often, because this happens before anybody knows who sends the form.
+const FILE_NAMES_MAX: usize = 16;
+
+/// Replaces [`FILE_NAME`] in the fields that come before the file. The S3 library then judges the result by the form's policy.
+///
+/// # Errors
+/// The form has a policy and no signature. The library would only say that strangers may not upload.
+pub fn prepare_form(form: Bytes) -> S3Result<Bytes> {
+    let marker = b"; name=\"file\"";
+    let is_marker = |it: &[u8]| it.eq_ignore_ascii_case(marker);
+    let begin = form.windows(marker.len()).position(is_marker);
+    let (fields, file) = form.split_at(begin.map_or(0, |at| at + marker.len()));
+    let fields = str::from_utf8(fields).unwrap_or_default();
+    let names = fields.to_ascii_lowercase();
+    if names.contains("; name=\"policy\"") && !names.contains("signature\"") {
+        let sentence =
+            "the form has a policy, but no signature before its file. Nothing was stored";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
+    }
+    // Some browsers send the whole path.
+    let rest = file.strip_prefix(b"; filename=\"");
+    let path = rest.and_then(|it| it.split(|byte| *byte == b'"').next());
+    let name = path.and_then(|it| str::from_utf8(it).ok()?.rsplit(['/', '\\']).next());
+    Ok(
+        match name.filter(|it| (1..=KEY_BYTES).contains(&it.len())) {
+            Some(name) if fields.contains(FILE_NAME) => {
+                let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
+                [fields.as_bytes(), file].concat().into()
+            }
+            _ => form,
+        },
+    )
+}
 
 /// An extension of the request, in which `post_object` reports the file that it has stored.
 pub type FormOutcome = Arc<OnceLock<StoredForm>>;
@@ -63,10 +101,11 @@ impl S3 for Node {
         let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
         let has_condition = request.headers.keys().any(is_condition);
         let (form, mut headers) = (request.input, HeaderMap::new());
-        // The library does not tell the name of the browser's file. All such uploads would overwrite one file.
-        if form.key.contains("${filename}") {
-            let sentence = "the field key must have the whole name, and no ${filename}";
-            return Err(s3_error!(NotImplemented, "{sentence}"));
+        // `prepare_form` has found nothing to put in its place. All such uploads would overwrite one file.
+        if form.key.contains(FILE_NAME) {
+            let sentence =
+                "the file of the form has no usable name for ${filename}. Nothing was stored";
+            return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
         let has_condition = has_condition || form.if_match.or(form.if_none_match).is_some();
         let has_lock =

@@ -35,12 +35,36 @@ pub fn set_from_client(headers: &mut HeaderMap, name: &str, text: &str) -> S3Res
     let is_checksum = name == "content-md5" || name.starts_with(CHECKSUM_PREFIX);
     let mut value = HeaderValue::try_from(if is_checksum { text.trim() } else { text });
     if value.is_err() && name.starts_with("x-amz-meta-") {
-        value = format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text)).try_into();
+        value = encoded_word(text).try_into();
     }
     let sentence = "has a control character. Nothing was changed";
     let value = value.map_err(|_| s3_error!(InvalidArgument, "{name:?} {sentence}"))?;
     set(headers, name, value);
     Ok(())
+}
+
+/// Any text in ASCII, as RFC 2047 says.
+fn encoded_word(text: impl AsRef<[u8]>) -> String {
+    format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text))
+}
+
+/// Whether a client is botocore, which `aws` and boto3 use. It writes headers as UTF-8, and reads them as Latin-1. The library
+/// aiobotocore names itself much like it, and fails on a header that is not UTF-8.
+pub fn reads_latin_1(user_agent: &str) -> bool {
+    let is_amazons = user_agent.starts_with("Boto") || user_agent.starts_with("aws-cli/");
+    is_amazons && user_agent.contains(" lang/python") && !user_agent.contains("aio")
+}
+
+/// Converts metadata for a client that reads headers as Latin-1. What that cannot hold is encoded as S3 does it.
+pub fn metadata_to_latin_1(headers: &mut HeaderMap) {
+    for (name, value) in headers {
+        if name.as_str().starts_with("x-amz-meta-") && !value.as_bytes().is_ascii() {
+            let text = String::from_utf8_lossy(value.as_bytes());
+            let latin: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
+            let bytes = latin.unwrap_or_else(|_| encoded_word(&*text).into());
+            *value = HeaderValue::try_from(bytes).unwrap_or_else(|_| value.clone());
+        }
+    }
 }
 
 /// An answer with one header and no body.

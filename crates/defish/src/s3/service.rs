@@ -10,7 +10,9 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, Method, StatusCode, request::Parts};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use defish_core::limits::BUCKET_NAMES;
+use futures_util::TryStreamExt as _;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
@@ -18,10 +20,10 @@ use s3s::{S3Result, s3_error};
 use super::request::{FORM_TURNS, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
-use super::{forms::FormOutcome, presigned::restore_signed_headers};
+use super::{forms::FormOutcome, forms::prepare_form, presigned::restore_signed_headers};
 use crate::{node::Node, page};
 
-/// The largest file in the form of a browser. It is in memory as a whole, before anybody knows who sends it.
+/// The largest file in the form of a browser, or in a request without a length. See [`read_whole`].
 const FORM_BYTES_MAX: u64 = 8 << 20;
 
 /// Room for the other fields of a form.
@@ -100,21 +102,23 @@ impl Service {
             let announced = head.headers.get("x-amz-decoded-content-length");
             let announced = announced.and_then(|it| it.to_str().ok()?.parse().ok());
             body = cut_chunks(body, announced.unwrap_or(0));
+        } else if body.size_hint().exact().is_none() && has_signed_body(&head.headers) {
+            // Some proxies drop `Content-Length`, and the stores must know the size before the first byte.
+            let sentence = "a body of more than 8 MiB needs Content-Length. Nothing was stored";
+            let whole = read_whole(&head, body, FORM_BYTES_MAX).await?;
+            let whole = whole.ok_or_else(|| s3_error!(MissingContentLength, "{sentence}"))?;
+            head.headers.insert(CONTENT_LENGTH, whole.len().into());
+            body = whole.into();
         }
         Ok(self.call_library(Request::from_parts(head, body)).await)
     }
 
     /// Reads the form of a browser, and passes it on to the S3 library.
     async fn pass_on_form(&self, mut head: Parts, form: Body) -> S3Result<Response> {
-        let most = FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX;
-        if form.size_hint().lower() > most {
-            let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
-            return Err(s3_error!(EntityTooLarge, "{sentence}"));
-        }
-        wait_in(&FORM_TURNS, &head.extensions).await?;
         // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
-        let form = to_bytes(form, most as usize).await;
-        let form = form.map_err(body_broke_off)?;
+        let form = read_whole(&head, form, FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX).await?;
+        let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
+        let form = prepare_form(form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?)?;
         let outcome = FormOutcome::default();
         head.extensions.insert(outcome.clone());
         let request = Request::from_parts(head, form.into());
@@ -146,10 +150,33 @@ impl Service {
     }
 }
 
+/// Waits for a turn, and reads a body into memory before anybody knows who sends it. `None`: it has more than `most` bytes.
+async fn read_whole(head: &Parts, body: Body, most: u64) -> S3Result<Option<Bytes>> {
+    if body.size_hint().lower() > most {
+        return Ok(None);
+    }
+    wait_in(&FORM_TURNS, &head.extensions).await?;
+    // Each piece is copied. If they were kept, a body that comes byte by byte would need many times its size.
+    let (mut pieces, mut whole) = (body.into_data_stream(), Vec::new());
+    while let Some(piece) = pieces.try_next().await.map_err(body_broke_off)? {
+        if (whole.len() + piece.len()) as u64 > most {
+            return Ok(None);
+        }
+        whole.extend_from_slice(&piece);
+    }
+    Ok(Some(whole.into()))
+}
+
 /// Whether a browser sends a form, with the file in one of its fields.
 pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     // The S3 library takes it for a form in any case of letters.
     method == Method::POST && begins_with(headers, "content-type", "multipart/form-data")
+}
+
+/// Whether the signature covers the SHA-256 of the body. Without that and without a length, a body that was cut off would seem whole.
+fn has_signed_body(headers: &HeaderMap) -> bool {
+    let hash = headers.get("x-amz-content-sha256");
+    begins_with(headers, "authorization", "AWS4-") && hash.is_some_and(|it| it.len() == 64)
 }
 
 /// Whether a header begins with this text, in any case of letters.
@@ -178,7 +205,7 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     // Only the beginning counts, since the rest of a message may be a name that the client has chosen.
     let says = |words: &str| text.contains(&format!("<Message>{words}"));
     // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
-    if says("Policy condition") || says("missing presigned url") {
+    if says("Policy condition") || says("Bucket in form field") || says("missing presigned url") {
         head.status = StatusCode::FORBIDDEN;
     }
     // The SDK for Go finds the region of a bucket by a request without a signature.
