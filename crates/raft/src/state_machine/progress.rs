@@ -11,7 +11,6 @@ use raft_core::{ClusterId, Index};
 use wire::task::spawn_blocking;
 
 use crate::limits::PROGRESS_PAUSE;
-use crate::say;
 use crate::shared::DaemonState;
 use crate::state_machine::marker::Marker;
 
@@ -30,30 +29,28 @@ pub async fn keep(shared: Arc<DaemonState>) {
     };
     let (mut machine, mut written) = (shared.machine.subscribe(), read(&shared, cluster).await);
     loop {
-        written = match machine.wait_for(|it| it.recorded > written).await {
+        let index = match machine.wait_for(|it| it.recorded > written).await {
             Ok(machine) => machine.recorded,
             Err(_) => return,
         };
         // All texts have one length, so that a single write replaces the last one.
         let (path, text) = (
             Marker::APPLIED.path(&shared),
-            format!("{cluster} {written:020}"),
+            format!("{cluster} {index:020}"),
         );
         let write = move || {
-            let file = File::options()
+            let mut options = File::options();
+            let file = options
                 .write(true)
                 .create(true)
                 .truncate(false)
                 .open(path)?;
-            file.write_all_at(text.as_bytes(), 0)
+            file.write_all_at(text.as_bytes(), 0)?;
+            file.set_len(text.len() as u64)
         };
-        // The log is in the same folder, and raises the alarm about a disk that fails.
-        if let Ok(Err(error)) = spawn_blocking(write).await {
-            say!(
-                debug,
-                "SKIP",
-                "cannot write down that entry {written} has run: {error}"
-            );
+        // A failure needs no alarm of its own: the log is in the same folder.
+        if let Ok(Ok(())) = spawn_blocking(write).await {
+            written = index;
         }
         tokio::time::sleep(PROGRESS_PAUSE).await;
     }
