@@ -417,7 +417,7 @@ impl Survivors {
         }
         // Old nodes ask only their members and introducers for a successor (rule: old nodes after a recovery).
         if self.stopped.as_ref().is_some_and(|it| it.has_left) {
-            text += "  Beware: the node of this directory had left the cluster, and lacks all later writes. Old nodes that start may not \
+            text += "  Beware: this log is of a node that had left the cluster, and lacks all later writes. Old nodes that start may not \
                      ask it, and would then take writes as the old cluster. Before you start one, name this node in its `Introducers`\n";
         }
         // The log of the stopped node lacks entries that the node once acknowledged.

@@ -242,19 +242,13 @@ fn a_stopped_node_begins_a_new_cluster_with_its_directory() {
 
 #[test]
 fn a_recovery_from_a_node_that_has_left_warns_of_old_nodes() {
-    let mut cluster = Cluster::started(4, 4);
-    cluster.wait_for_voters(3, SOON);
-    let last = cluster.put(1, "PUT last one").unwrap().index;
-    cluster.wait_for_applied(&[1, 2, 3, 4], last, SOON);
-    cluster.eventually("it leaves", SOON, |it| {
-        it.raft_client(&["leave", "n1"])
-            .status
-            .success()
-            .then_some(())
-    });
-    cluster.exited(1, Process::Raft, SOON);
+    let mut cluster = Cluster::started(5, 5);
+    let leader = cluster.wait_for_voters(5, SOON);
+    let gone = cluster.numbers().find(|node| *node != leader).unwrap();
+    cluster.says(&["leave", &cluster.node(gone).name]);
+    cluster.exited(gone, Process::Raft, SOON);
     cluster.numbers().for_each(|node| cluster.kill(node));
-    for (node, has_left) in [(1, true), (2, false)] {
+    for (node, has_left) in [(gone, true), (leader, false)] {
         let data = cluster.data(node).display().to_string();
         let said = refused(&recover(&cluster, node, &["--data", &data]));
         assert_eq!(said.contains("had left the cluster"), has_left, "{said}");
