@@ -839,13 +839,18 @@ impl Commits {
             return Some("it has no command, so something else fails, such as a timer");
         }
         // Nodes that restart would drop this command, and the others would keep it.
-        let has_run = index <= self.ran_up_to.max(self.ran_before_start).max(epoch.applied);
+        let has_run = index <= self.last_run().max(epoch.applied);
         has_run.then_some("its command has run before, and a client may have its result")
     }
 
     /// Before this start of the daemon, a state machine of this node has run all entries up to `index` (rule: skipped entry).
     pub fn ran_before_start(&mut self, index: Index) {
         self.ran_before_start = index;
+    }
+
+    /// The last entry that a state machine of this node is known to have run. It never falls.
+    pub fn last_run(&self) -> Index {
+        self.ran_up_to.max(self.ran_before_start)
     }
 
     /// The entry at which the state machine fails each time (rule: skipped entry).

@@ -165,6 +165,8 @@ pub struct MachineView {
     pub versions: Versions,
     /// The outcomes of all entries up to here are in the session table.
     pub recorded: Index,
+    /// The last entry that a state machine of this node is known to have run, also before a restart (rule: skipped entry).
+    pub ran_up_to: Index,
     /// The version that is in force behind `recorded` (rule: version in force).
     pub version: Version,
     /// Sessions that are open as of `recorded`.

@@ -381,17 +381,66 @@ fn skip(cluster: &Cluster, index: u64) -> Result<tonic::Response<pb::SkipReply>,
     cluster.block_on(cluster.client(1).skip(request))
 }
 
+/// The file in which a node notes how far its state machine has run the log.
+const RECORD: &str = "raft/applied";
+
+fn await_record(cluster: &Cluster, node: usize, index: u64) {
+    cluster.eventually("it is written down that the entry has run", SOON, |it| {
+        let text = std::fs::read_to_string(it.data(node).join(RECORD)).ok()?;
+        (text.split_once(' ')?.1.parse::<u64>().ok()? >= index).then_some(())
+    });
+}
+
+/// Rule: skipped entry. The old leader has answered the client, and died before the others ran the entry.
+#[test]
+fn an_entry_is_not_skipped_if_another_node_has_run_it() {
+    let (mut cluster, fragile) = (Cluster::new(3), Arc::new(AtomicBool::new(false)));
+    let machines = [1, 2, 3].map(|node| {
+        let fragile = fragile.clone();
+        Machine::start(&cluster, node, move || Counter {
+            total: 0,
+            fragile: fragile.clone(),
+        })
+    });
+    for node in cluster.numbers() {
+        cluster.start_process(node, Process::Member);
+        cluster.start_process(node, Process::Raft);
+    }
+    cluster.wait_for_voters(3, SOON);
+    let index = cluster.put(1, "POISON").unwrap().index;
+    for node in cluster.numbers() {
+        await_record(&cluster, node, index);
+    }
+    for node in cluster.numbers() {
+        cluster.kill_process(node, Process::Raft);
+    }
+    fragile.store(true, Ordering::Release);
+    machines.iter().for_each(Machine::end_life);
+    for node in [1, 2] {
+        std::fs::remove_file(cluster.data(node).join(RECORD)).unwrap();
+        cluster.start_process(node, Process::Raft);
+    }
+    assert_eq!(failing_entry(&cluster, "raft-client skip"), index);
+    cluster.start_process(3, Process::Raft);
+    cluster.eventually("all nodes fail at the entry", SOON, |it| {
+        let fails = |alarm: &String| alarm.contains("fails at entry");
+        let has_alarm = |node| {
+            it.status(node)
+                .is_some_and(|it| it.alarms.iter().any(fails))
+        };
+        it.numbers().all(has_alarm).then_some(())
+    });
+    let refusal = skip(&cluster, index).unwrap_err();
+    assert!(refusal.message().contains("has run before"), "{refusal}");
+}
+
 #[test]
 fn an_acknowledged_entry_is_not_skipped_when_a_changed_program_fails_at_it() {
     let fragile = Arc::new(AtomicBool::new(false));
     let (mut cluster, machine) = with_counter(&fragile);
     cluster.put(1, "a").unwrap();
     let index = cluster.put(1, "POISON").unwrap().index;
-    let record = cluster.data(1).join("raft/applied");
-    cluster.eventually("it is written down that the entry has run", SOON, |_| {
-        let text = std::fs::read_to_string(&record).ok()?;
-        (text.split_once(' ')?.1.parse::<u64>().ok()? >= index).then_some(())
-    });
+    await_record(&cluster, 1, index);
     fragile.store(true, Ordering::Release);
     machine.end_life();
     // Each start runs the entries before the failing one again, which must not lower the record.
@@ -435,7 +484,9 @@ fn a_poison_entry_stops_the_state_machine_until_an_operator_skips_it() {
         // Nothing else can be skipped: neither what is applied, nor what is sound.
         assert!(skip(index - 1).is_err());
         assert!(skip(index + 1000).is_err());
-        assert!(skip(index).unwrap().into_inner().index > index);
+        let order = skip(index).unwrap().into_inner().index;
+        assert!(order > index);
+        assert_eq!(skip(index).unwrap().into_inner().index, order, "a retry");
         let reply = poison.join().unwrap().unwrap().into_inner();
         assert_eq!(reply.kind(), ResultKind::Rejected, "{:?}", reply.data);
         assert_eq!(reply.index, index);

@@ -36,6 +36,7 @@ use crate::shared::stages::Stage;
 use crate::shared::timeline::Step;
 use crate::shared::waiters::{Answer, Waiting};
 use crate::shared::{CallError, DaemonState};
+use crate::state_machine::comparison;
 use crate::state_machine::sessions::has_room;
 use crate::state_machine::snapshots::{SavedParts, Saver, Snapshots};
 
@@ -277,6 +278,11 @@ impl ClientService {
     /// entry. Only the entry on which this node's state machine keeps failing may be skipped. Runs on the leader, or on the node that
     /// rebuilds a cluster after the loss of its majority.
     async fn skip_here(&self, index: Index, deadline: Instant) -> Reply<pb::SkipReply> {
+        // A client repeats its request if the answer is late, as it is while the state machine restarts.
+        let core = self.shared.core();
+        if let Some(&order) = core.skips.get(&index).filter(|it| **it <= core.commit) {
+            return Ok(Response::new(pb::SkipReply { index: order }));
+        }
         let Some(poison) = self.shared.machine.borrow().poison else {
             let sentence = "the leader's state machine fails at no entry: there is nothing to skip. If it has just \
                             started, it may not have reached the entry yet: try again when raft-client status shows its alarm";
@@ -292,6 +298,13 @@ impl ClientService {
         if failing_index != index {
             let sentence = format!(
                 "only the entry at which the leader's state machine fails can be skipped, and that is entry {failing_index}"
+            );
+            return self.refuse(ErrorKind::Invalid, &sentence);
+        }
+        if let Some(node) = comparison::other_that_ran(&self.shared, index).await {
+            let sentence = format!(
+                "entry {index} cannot be skipped: its command has run before on {}, and a client may have its result. Correct the program",
+                self.shared.name_of(node)
             );
             return self.refuse(ErrorKind::Invalid, &sentence);
         }

@@ -106,6 +106,8 @@ impl Apply {
         }
         let ran_up_to = progress::read(&self.shared, cluster).await;
         self.commits.ran_before_start(ran_up_to);
+        let view = &self.shared.machine;
+        view.send_modify(|it| it.ran_up_to = ran_up_to);
         let mut commit_index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
         let mut session_timer = sessions::sweeps(&self.shared);
@@ -560,6 +562,7 @@ impl Apply {
         self.shared.machine.send_modify(|machine| {
             machine.sessions = apply_state.table.len();
             machine.recorded = apply_state.recorded;
+            machine.ran_up_to = self.commits.last_run();
             machine.version = apply_state.version_at(apply_state.recorded + 1);
             change(machine);
         });

@@ -11,13 +11,13 @@
 //! The alarm names the first entry that differs. It is in the log too, so it does not show what clients write and read:
 //! that is in a file beside the data ([`DETAILS`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use raft_core::outcome_history::Answered;
 use raft_core::sessions::OutcomeKind;
-use raft_core::{Configuration, Index, Mark, NodeId, OutcomeHistory, Payload, StateComparison};
+use raft_core::{Index, Mark, NodeId, OutcomeHistory, Payload, StateComparison};
 use raft_disk::KEEP_FILES;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -57,10 +57,14 @@ pub fn answer(
     request: &pb::CompareOutcomesRequest,
 ) -> pb::CompareOutcomesReply {
     let is_quarantined = shared.machine.borrow().quarantine.is_some();
+    let without_results = pb::CompareOutcomesReply {
+        ran_up_to: shared.machine.borrow().ran_up_to,
+        ..pb::CompareOutcomesReply::default()
+    };
     let history = locked(&shared.history);
     // This node's own state is suspected to be wrong. An empty reply keeps the peer from judging itself by it.
     if is_quarantined || history.replay_differed_at().is_some() {
-        return pb::CompareOutcomesReply::default();
+        return without_results;
     }
     let mark = history.mark(request.after, request.index);
     let answered = history.answered(request.index);
@@ -83,7 +87,42 @@ pub fn answer(
         }),
         // The name and version of the state machine.
         program: history.program().to_owned(),
+        ..without_results
     }
+}
+
+/// Asks these nodes in parallel for their results as of the entry `index`, with a hash of the entries in `after + 1..=index`. Nodes
+/// that fail or time out are missing in the result.
+async fn ask_others(
+    shared: &Arc<DaemonState>,
+    nodes: BTreeSet<NodeId>,
+    (after, index): (Index, Index),
+) -> BTreeMap<NodeId, pb::CompareOutcomesReply> {
+    let mut asked = Vec::new();
+    for node in nodes.into_iter().filter(|node| *node != shared.id) {
+        let shared = shared.clone();
+        let question = async move { Peer::reach(&shared, node).await?.ask(after, index).await };
+        asked.push((node, wire::task::spawn(timeout(COMPARE_DEADLINE, question))));
+    }
+    let mut replies = BTreeMap::new();
+    for (node, asking) in asked {
+        // The three nested results are those of the task, the timeout, and the RPC.
+        match asking.await {
+            Ok(Ok(Ok(reply))) => drop(replies.insert(node, reply)),
+            Ok(Ok(Err(reason))) => say!(debug, "COMPARE", "{node}: {reason}"),
+            _ => {}
+        }
+    }
+    replies
+}
+
+/// Another member whose state machine has run the entry at `index`, if one says so (rule: skipped entry).
+pub async fn other_that_ran(shared: &Arc<DaemonState>, index: Index) -> Option<NodeId> {
+    let members = shared.core().latest.members();
+    let mut replies = ask_others(shared, members, (index, index))
+        .await
+        .into_iter();
+    replies.find_map(|(node, reply)| (reply.ran_up_to >= index).then_some(node))
 }
 
 fn mark_of(reply: &pb::CompareOutcomesReply) -> Mark {
@@ -229,7 +268,8 @@ impl Comparison {
             true => quarantine::judges(&self.shared),
             false => self.shared.core().latest,
         };
-        let mut marks = self.ask_voters(&configuration, after, index).await;
+        let replies = ask_others(&self.shared, configuration.all_voters(), (after, index)).await;
+        let mut marks = BTreeMap::from_iter(replies.iter().map(|(node, it)| (*node, mark_of(it))));
         marks.insert(self.shared.id, own_mark.clone());
         // This resets the counter. The arms in which the series of ties goes on set it again.
         let earlier_ties = std::mem::take(&mut self.ties_in_a_row);
@@ -294,36 +334,6 @@ impl Comparison {
         let search = Box::pin(self.describe(&history, other, after, index));
         let difference = async { format!("{whom} {}", search.await) };
         quarantine::begin(&self.shared, other, index, difference).await;
-    }
-
-    /// Asks all other voters in parallel for the hashes (a `Mark`) that describe their state machines as of the entry `index`. The
-    /// hashes include one of the entries in `after + 1..=index` with their results. The caller compares them with its own. Voters that
-    /// fail or time out are missing in the result.
-    async fn ask_voters(
-        &self,
-        configuration: &Configuration,
-        after: Index,
-        index: Index,
-    ) -> BTreeMap<NodeId, Mark> {
-        let mut asked = Vec::new();
-        for node in configuration.all_voters() {
-            if node != self.shared.id {
-                let shared = self.shared.clone();
-                let question =
-                    async move { Peer::reach(&shared, node).await?.ask(after, index).await };
-                asked.push((node, wire::task::spawn(timeout(COMPARE_DEADLINE, question))));
-            }
-        }
-        let mut marks = BTreeMap::new();
-        for (node, asking) in asked {
-            // The three nested results are those of the task, the timeout, and the RPC.
-            match asking.await {
-                Ok(Ok(Ok(reply))) => drop(marks.insert(node, mark_of(&reply))),
-                Ok(Ok(Err(reason))) => say!(debug, "COMPARE", "{node}: {reason}"),
-                _ => {}
-            }
-        }
-        marks
     }
 
     /// This node and `other` differ as of the entry at `index`, and no majority decides. The leader raises an alarm that says where

@@ -20,17 +20,17 @@ pub async fn read(shared: &DaemonState, cluster: ClusterId) -> Index {
     found.filter(|it| it.0 == cluster).map_or(0, |it| it.1)
 }
 
-/// Keeps the file up to date, for as long as the daemon runs. Its index never falls, also while a state machine runs old entries again.
+/// Keeps the file up to date, for as long as the daemon runs.
 ///
 /// The file is not synced, and no client waits for it. An older index only means that fewer entries are protected.
 pub async fn keep(shared: Arc<DaemonState>) {
     let Some(cluster) = shared.wait_for_cluster().await else {
         return;
     };
-    let (mut machine, mut written) = (shared.machine.subscribe(), read(&shared, cluster).await);
+    let (mut machine, mut written) = (shared.machine.subscribe(), 0);
     loop {
-        let index = match machine.wait_for(|it| it.recorded > written).await {
-            Ok(machine) => machine.recorded,
+        let index = match machine.wait_for(|it| it.ran_up_to > written).await {
+            Ok(machine) => machine.ran_up_to,
             Err(_) => return,
         };
         // All texts have one length, so that a single write replaces the last one.
