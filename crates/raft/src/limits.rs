@@ -259,6 +259,10 @@ pub const COMPARE_DELAY: Duration = Duration::from_millis(200);
 /// A node that does not answer within this time is left out of the comparison.
 pub const COMPARE_DEADLINE: Duration = Duration::from_millis(500);
 
+/// Before a skip, which cannot be taken back, a silent member is asked so often whether it has run the entry. Each time it has
+/// [`COMPARE_DEADLINE`].
+pub const SKIP_QUESTIONS: usize = 4;
+
 /// The search for the first entry that differs may take so long. Without a result, the alarm names only the entry up to which
 /// the nodes were compared.
 pub const DESCRIBE_DEADLINE: Duration = Duration::from_secs(3);

@@ -415,7 +415,14 @@ fn an_entry_is_not_skipped_if_another_node_has_run_it() {
         cluster.kill_process(node, Process::Raft);
     }
     fragile.store(true, Ordering::Release);
-    machines.iter().for_each(Machine::end_life);
+    for machine in &machines {
+        let lives = || machine.lives.load(Ordering::Acquire);
+        let before = lives();
+        machine.end_life();
+        cluster.eventually("the next life begins", SOON, |_| {
+            (lives() > before).then_some(())
+        });
+    }
     for node in [1, 2] {
         std::fs::remove_file(cluster.data(node).join(RECORD)).unwrap();
         cluster.start_process(node, Process::Raft);

@@ -21,8 +21,8 @@ was refused. If a state machine can be mended instead, the entry need not be los
 
 Read the log of the program first. If a timer fails, or the change to a new version, `skip` loses
 a command and does not help. If a changed program fails at an old entry, start the old program
-again: to skip that entry would lose an acknowledged write. The leader refuses that if a node
-that answers knows that it has run the entry. So start all nodes first.
+again: to skip that entry would lose an acknowledged write. The leader asks all nodes, and
+refuses if one says that it has run the entry. So start all nodes first, and read their alarms.
 
 Example:
   raft-client skip 4711")]

@@ -301,7 +301,10 @@ impl ClientService {
             );
             return self.refuse(ErrorKind::Invalid, &sentence);
         }
-        if let Some(node) = comparison::other_that_ran(&self.shared, index).await {
+        let other = comparison::other_that_ran(&self.shared, index).await;
+        // This node's state machine has gone on trying meanwhile.
+        let has_run_here = self.shared.machine.borrow().ran_up_to >= index;
+        if let Some(node) = other.or(has_run_here.then_some(self.shared.id)) {
             let sentence = format!(
                 "entry {index} cannot be skipped: its command has run before on {}, and a client may have its result. Correct the program",
                 self.shared.name_of(node)

@@ -26,7 +26,7 @@ use wire::raft::peer_client::PeerClient;
 
 use crate::limits::{
     COMPARE_DEADLINE, COMPARE_DELAY, COMPARE_INTERVAL, COMPARE_QUESTIONS, DESCRIBE_DEADLINE,
-    MAX_TITLE_CHARS,
+    MAX_TITLE_CHARS, SKIP_QUESTIONS,
 };
 use crate::locked;
 use crate::net;
@@ -118,11 +118,16 @@ async fn ask_others(
 
 /// Another member whose state machine has run the entry at `index`, if one says so (rule: skipped entry).
 pub async fn other_that_ran(shared: &Arc<DaemonState>, index: Index) -> Option<NodeId> {
-    let members = shared.core().latest.members();
-    let mut replies = ask_others(shared, members, (index, index))
-        .await
-        .into_iter();
-    replies.find_map(|(node, reply)| (reply.ran_up_to >= index).then_some(node))
+    let mut silent = shared.core().latest.members();
+    for _ in 0..SKIP_QUESTIONS {
+        for (node, reply) in ask_others(shared, silent.clone(), (index, index)).await {
+            if reply.ran_up_to >= index {
+                return Some(node);
+            }
+            silent.remove(&node);
+        }
+    }
+    None
 }
 
 fn mark_of(reply: &pb::CompareOutcomesReply) -> Mark {
