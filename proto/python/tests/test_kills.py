@@ -20,8 +20,9 @@ from leeky import AsyncClient, Client, NotWritten, OutcomeUnknown, Refused
 CALLERS = 8
 UNKNOWN = object()
 
-#: How long all nodes may take in the end until they are well and have the same state.
-END_SECONDS = 30
+#: How long all nodes may take in the end until they are well and have the same state. If a program was killed in
+#: its snapshot, its node has an alarm until the next attempt. That comes 30 to 40 s after the program has caught up.
+END_SECONDS = 70
 
 
 class Callers:
