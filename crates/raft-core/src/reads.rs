@@ -3,7 +3,8 @@
 //! A leader that answers a read must be sure that it still leads. It remembers its commit index, sends a
 //! *round* of heartbeats, and waits for the answers of a majority. A read uses only a round that began after
 //! the read arrived (rule: confirmed reads): reads that arrive while a round is under way share the next one. A
-//! follower asks its leader, by the same rule. Its question counts as its own answer, so one of three voters needs no round.
+//! follower asks its leader, by the same rule. By asking, the follower confirms the leader. If these two are a majority, as among
+//! three voters, the leader answers without a round.
 
 use std::time::Duration;
 

@@ -240,8 +240,8 @@ pub struct Commits {
     /// A replay has given another outcome, so the recorded ones do not describe this state (rule: checked replay).
     must_record_again: bool,
     /// The highest entry that was ever recorded. It stays when the apply state begins anew.
-    ran_up_to: Index,
-    /// See [`Commits::ran_before_start`].
+    highest_recorded: Index,
+    /// See [`Commits::note_earlier_run`].
     ran_before_start: Index,
 }
 
@@ -295,7 +295,7 @@ impl Commits {
             diverged_up_to: None, // Set if the state is found to differ from that of the majority.
             last_divergence: (Time(0), 0), // (when, how often in a row) the state was found to differ.
             must_record_again: false,
-            ran_up_to: 0,
+            highest_recorded: 0,
             ran_before_start: 0,
         }
     }
@@ -419,7 +419,7 @@ impl Commits {
 
     /// The host has read the sessions of a snapshot. `apply_state` begins after it.
     pub fn take_up(&mut self, apply_state: ApplyState) {
-        self.ran_up_to = self.ran_up_to.max(apply_state.recorded);
+        self.highest_recorded = self.highest_recorded.max(apply_state.recorded);
         self.apply_state = apply_state;
         self.stage = Stage::Closed { until: Time(0) };
     }
@@ -600,7 +600,7 @@ impl Commits {
         let in_a_row = now < last_found_at + pause_before_replacement(times) + longest_pause;
         let times = if in_a_row { times + 1 } else { 1 };
         self.last_divergence = (now, times);
-        self.diverged_up_to = Some(self.ran_up_to);
+        self.diverged_up_to = Some(self.highest_recorded);
         let pause = pause_before_replacement(times).as_secs();
         let sentence = match times {
             1 => "its state is wrong".to_owned(),
@@ -609,7 +609,7 @@ impl Commits {
             ),
         };
         self.stage = Stage::Over(Over::Unusable(sentence));
-        self.ran_up_to
+        self.highest_recorded
     }
 
     /// When this node last ended, its state was wrong up to the entry at `index`.
@@ -786,7 +786,7 @@ impl Commits {
                 answer_with(&self.apply_state, position, answer);
             }
         }
-        self.ran_up_to = self.ran_up_to.max(self.apply_state.recorded);
+        self.highest_recorded = self.highest_recorded.max(self.apply_state.recorded);
         epoch.in_flight.clear();
         epoch.applied = applied;
         epoch.check_snapshot = true; // A snapshot may be due now.
@@ -839,18 +839,18 @@ impl Commits {
             return Some("it has no command, so something else fails, such as a timer");
         }
         // Nodes that restart would drop this command, and the others would keep it.
-        let has_run = index <= self.last_run().max(epoch.applied);
+        let has_run = index <= self.ran_up_to().max(epoch.applied);
         has_run.then_some("its command has run before, and a client may have its result")
     }
 
     /// Before this start of the daemon, a state machine of this node has run all entries up to `index` (rule: skipped entry).
-    pub fn ran_before_start(&mut self, index: Index) {
+    pub fn note_earlier_run(&mut self, index: Index) {
         self.ran_before_start = index;
     }
 
     /// The last entry that a state machine of this node is known to have run. It never falls.
-    pub fn last_run(&self) -> Index {
-        self.ran_up_to.max(self.ran_before_start)
+    pub fn ran_up_to(&self) -> Index {
+        self.highest_recorded.max(self.ran_before_start)
     }
 
     /// The entry at which the state machine fails each time (rule: skipped entry).

@@ -250,6 +250,9 @@ pub const END_PATIENCE: Duration = Duration::from_secs(5);
 /// the first entry that differs mostly takes some milliseconds more.
 pub const COMPARE_INTERVAL: Duration = Duration::from_millis(1500);
 
+/// A node that could not write down its quarantine tries again after this time.
+pub const MARKER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The least time between two writes of the file that says how far the state machine has run the log.
 pub const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 

@@ -286,6 +286,38 @@ fn two_wrong_replays(after_alarm: fn(&mut Cluster, usize)) {
 }
 
 #[test]
+fn a_mark_that_cannot_be_written_is_written_later() {
+    for mark in ["raft/astray", REPLAY_MARK] {
+        let three = Three::start();
+        let cluster = &three.cluster;
+        let leader = leader_of(cluster);
+        let [astray, other] = three.others(leader)[..] else {
+            panic!("three nodes")
+        };
+        let index = cluster.put(leader, "abc").unwrap().index;
+        cluster.wait_for_applied(&[astray], index, SOON);
+        // The file is first written under this name.
+        let obstacle = cluster.data(astray).join(format!("{mark}.tmp"));
+        std::fs::create_dir(&obstacle).unwrap();
+        if mark == REPLAY_MARK {
+            // Without this node, no majority can turn the doubt into a quarantine.
+            cluster.signal(other, rustix::process::Signal::STOP);
+        }
+        three.replay(&[astray], 1);
+        if mark != REPLAY_MARK {
+            cluster.put(leader, "abc").unwrap();
+        }
+        three.alarm(astray, "cannot write down");
+        std::fs::remove_dir(obstacle).unwrap();
+        cluster.eventually("it is written down, and that alarm ends", SOON, |it| {
+            let alarms = it.status(astray)?.alarms;
+            let is_over = alarms.iter().all(|it| !it.contains("cannot write down"));
+            (is_over && it.data(astray).join(mark).exists()).then_some(())
+        });
+    }
+}
+
+#[test]
 fn an_operator_accepts_the_new_results_of_all_nodes() {
     let mut three = Three::start();
     let written = three.cluster.put(leader_of(&three.cluster), "abc").unwrap();

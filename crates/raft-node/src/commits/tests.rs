@@ -291,7 +291,7 @@ fn only_a_command_that_has_never_run_may_be_skipped() {
     assert!(why.contains("has run before"), "{why}");
     // The daemon has restarted, too.
     let mut commits = begun(&here);
-    commits.ran_before_start(1);
+    commits.note_earlier_run(1);
     let why = why_not_skip(&mut commits, 0).unwrap();
     assert!(why.contains("has run before"), "{why}");
 }

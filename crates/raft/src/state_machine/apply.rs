@@ -18,7 +18,7 @@ use tonic::Streaming;
 use wire::state_machine as pb;
 use wire::task::JoinHandle;
 
-use crate::limits::{MAX_TITLE_CHARS, SMALL_QUEUE, SNAPSHOT_BEGIN_DEADLINE};
+use crate::limits::{MARKER_RETRY_INTERVAL, MAX_TITLE_CHARS, SMALL_QUEUE, SNAPSHOT_BEGIN_DEADLINE};
 use crate::locked;
 use crate::node::disk::Disk;
 use crate::say;
@@ -60,6 +60,8 @@ pub struct Apply {
     /// The state machine gets entries, and no queries before a comparison has shown that its state is right (rule:
     /// deviating state).
     awaits_comparison: bool,
+    /// The index that [`Marker::QUARANTINE`] must get, while the file cannot be written.
+    unmarked: Option<Index>,
 }
 
 impl Apply {
@@ -85,6 +87,7 @@ impl Apply {
             handled_deviations: 0,
             // Set while the state machine gets no queries, because its state must first pass a comparison with the other nodes.
             awaits_comparison: false,
+            unmarked: None,
         }
     }
 
@@ -105,12 +108,13 @@ impl Apply {
             None => Marker::REPLAY.remove(&self.shared).await,
         }
         let ran_up_to = progress::read(&self.shared, cluster).await;
-        self.commits.ran_before_start(ran_up_to);
+        self.commits.note_earlier_run(ran_up_to);
         let view = &self.shared.machine;
         view.send_modify(|it| it.ran_up_to = ran_up_to);
         let mut commit_index = self.shared.committed.index.subscribe();
         let mut machine = self.shared.machine.subscribe();
         let mut session_timer = sessions::sweeps(&self.shared);
+        let mut marker_timer = tokio::time::interval(MARKER_RETRY_INTERVAL);
         loop {
             let (entry, until) = match self.commits.next(self.snapshots.now(), &self.snapshots) {
                 Next::Wait { entry, until } => (entry, until),
@@ -139,6 +143,11 @@ impl Apply {
                     };
                     drop(machine.wait_for(has_changed).await);
                 } => self.act_on_comparison(cluster).await,
+                _ = marker_timer.tick(), if self.unmarked.is_some() => {
+                    self.mark_quarantine(cluster).await;
+                    // A disk that fails slowly must leave time for the branches below.
+                    marker_timer.reset();
+                }
                 // Timer: expire idle client sessions. `look` makes `commits` check again whether a snapshot is due.
                 _ = session_timer.tick() => {
                     if self.connection.is_some() {
@@ -166,15 +175,29 @@ impl Apply {
         let deviations = self.shared.machine.borrow().deviations;
         if std::mem::replace(&mut self.handled_deviations, deviations) != deviations {
             locked(&self.shared.history).forget();
-            let index = self.commits.went_astray(self.snapshots.now());
-            return Marker::QUARANTINE.write(&self.shared, cluster, index).await;
+            self.unmarked = Some(self.commits.went_astray(self.snapshots.now()));
+            return self.mark_quarantine(cluster).await;
         }
         self.awaits_comparison = false;
-        Marker::QUARANTINE.remove(&self.shared).await;
+        self.unmark_quarantine().await;
         let queries = self.connection.as_ref().map(Connection::queries);
         let machine = &self.shared.machine;
         machine.send_modify(|machine| machine.queries = queries);
         self.notify_driver().await;
+    }
+
+    /// Tries to write down the quarantine, so that it outlasts a restart.
+    async fn mark_quarantine(&mut self, cluster: ClusterId) {
+        if let Some(index) = self.unmarked
+            && Marker::QUARANTINE.write(&self.shared, cluster, index).await
+        {
+            self.unmarked = None;
+        }
+    }
+
+    async fn unmark_quarantine(&mut self) {
+        self.unmarked = None;
+        Marker::QUARANTINE.remove(&self.shared).await;
     }
 
     /// Carries out one step of applying the log to the state machine. `self.commits` has chosen the step, and gets its result.
@@ -284,7 +307,7 @@ impl Apply {
         self.clear_poison_if_passed();
         // The file that marks a wrong state stays until a comparison has passed: the new state may be as wrong as the old one.
         if self.shared.machine.borrow().quarantine.is_none() {
-            Marker::QUARANTINE.remove(&self.shared).await;
+            self.unmark_quarantine().await;
         }
         let Some(connection) = &self.connection else {
             return;
@@ -562,7 +585,7 @@ impl Apply {
         self.shared.machine.send_modify(|machine| {
             machine.sessions = apply_state.table.len();
             machine.recorded = apply_state.recorded;
-            machine.ran_up_to = self.commits.last_run();
+            machine.ran_up_to = self.commits.ran_up_to();
             machine.version = apply_state.version_at(apply_state.recorded + 1);
             change(machine);
         });

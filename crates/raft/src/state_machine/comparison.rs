@@ -188,10 +188,13 @@ impl Comparison {
     /// Writes down that a replay has differed, and raises or clears the alarm about it (rule: checked replay).
     async fn warn_of_replay(&mut self) {
         let differed_at = locked(&self.shared.history).replay_differed_at();
-        let is_new = std::mem::replace(&mut self.marked_replay, differed_at) != differed_at;
-        if is_new && let Some((cluster, index)) = self.shared.cluster_id().zip(differed_at) {
-            Marker::REPLAY.write(&self.shared, cluster, index).await;
-        }
+        let is_marked = match self.shared.cluster_id().zip(differed_at) {
+            Some((cluster, index)) if self.marked_replay != differed_at => {
+                Marker::REPLAY.write(&self.shared, cluster, index).await
+            }
+            _ => true,
+        };
+        self.marked_replay = differed_at.filter(|_| is_marked);
         // A quarantine has its own alarm and remedy.
         let serves = self.shared.machine.borrow().quarantine.is_none();
         let sentence = differed_at.filter(|_| serves).map(|index| {

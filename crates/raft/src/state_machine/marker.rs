@@ -1,6 +1,6 @@
-//! The marker files by which a node remembers something about its state machine across a restart.
+//! The marker files by which a node remembers across a restart that its state may be wrong.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raft_core::{ClusterId, Index};
 use raft_disk::recovery::Stage;
@@ -11,57 +11,73 @@ use crate::node::directory::FOLDER;
 use crate::say;
 use crate::shared::DaemonState;
 
-/// A file in the folder of the log. It holds `<cluster id> <index>`, with the last entry that it is about.
+/// A file in the folder of the log. It holds `<cluster id> <index>`: the results of entries up to that index may be wrong.
 #[derive(Clone, Copy)]
-pub struct Marker(&'static str);
+pub struct Marker {
+    file: &'static str,
+    /// The name of the alarm while the file cannot be written.
+    alarm: &'static str,
+    advice_if_damaged: &'static str,
+}
 
 impl Marker {
     /// The state differs from that of a majority (rule: deviating state).
-    pub const QUARANTINE: Marker = Marker(QUARANTINE_FILE);
+    pub const QUARANTINE: Marker = Marker {
+        file: QUARANTINE_FILE,
+        alarm: "quarantine-not-stored",
+        advice_if_damaged: "If the state is not replaced soon, restart this node",
+    };
 
     /// A replay has differed from the first run, and no other node has confirmed it (rule: checked replay).
-    pub const REPLAY: Marker = Marker(REPLAY_FILE);
-
-    /// The entries have run (rule: skipped entry). [`super::progress`] writes this one.
-    pub const APPLIED: Marker = Marker("applied");
+    pub const REPLAY: Marker = Marker {
+        file: REPLAY_FILE,
+        alarm: "replay-not-stored",
+        advice_if_damaged: "If the alarm stays, follow \"A replay with other results\" in scripts/README.md",
+    };
 
     pub fn path(self, shared: &DaemonState) -> PathBuf {
-        shared.config.data_dir.join(FOLDER).join(self.0)
+        shared.config.data_dir.join(FOLDER).join(self.file)
     }
 
-    /// Writes and syncs the file. A failure is logged.
-    pub async fn write(self, shared: &DaemonState, cluster: ClusterId, index: Index) {
+    /// Writes and syncs the file. `false`: that has failed, the node has an alarm, and the caller must try again later.
+    #[must_use]
+    pub async fn write(self, shared: &DaemonState, cluster: ClusterId, index: Index) -> bool {
         let folder = shared.config.data_dir.join(FOLDER);
         let content = format!("{cluster} {index}");
         let write =
-            move || raft_disk::replace(&RealDisk::open(folder)?, self.0, content.as_bytes());
-        if let Ok(Err(failure)) = spawn_blocking(write).await {
-            say!(
-                warn,
-                "COMPARE",
-                "after a restart this node will not know that its state is wrong: {failure}"
-            );
-        }
+            move || raft_disk::replace(&RealDisk::open(folder)?, self.file, content.as_bytes());
+        // The task fails only when the daemon stops.
+        let failure = spawn_blocking(write).await.ok().and_then(Result::err);
+        let sentence = failure.as_ref().map(|failure| {
+            format!(
+                "this node cannot write down that its state may be wrong, and keeps trying: {failure}. Give the disk room or repair \
+                 it. Do not restart the node meanwhile: it would take its state for right"
+            )
+        });
+        shared.alarm(self.alarm, sentence);
+        failure.is_none()
     }
 
     pub async fn remove(self, shared: &DaemonState) {
+        shared.alarm(self.alarm, None);
         // Mostly there is no such file.
         let _ = tokio::fs::remove_file(self.path(shared)).await;
     }
 
     /// Returns the index in the file. `None`: there is no file of this cluster, or no other node could have a better state.
     pub async fn read_at_start(self, shared: &DaemonState, cluster: ClusterId) -> Option<Index> {
-        if !config::may_exist(&self.path(shared)) {
+        let path = self.path(shared);
+        if !config::may_exist(&path) {
             return None;
         }
-        let index = match self.read(shared).await {
+        let index = match read_index(&path).await {
             Some((its_cluster, _)) if its_cluster != cluster => return None,
             Some((_, index)) => index,
             // The result of any entry may be wrong. If a leader cuts off the end of this log, the doubt lasts until the log is as long
-            // again, or until the next start.
+            // again, or until the operator follows the advice.
             None => {
-                let advice = "cannot be read. If the state is not replaced soon, restart this node";
-                say!(warn, "COMPARE", "{} {advice}", self.path(shared).display());
+                let (path, advice) = (path.display(), self.advice_if_damaged);
+                say!(warn, "COMPARE", "{path} cannot be read. {advice}");
                 shared.core().last
             }
         };
@@ -72,11 +88,11 @@ impl Marker {
         let is_alone = shared.core().latest.members().len() < 2;
         (!begins_cluster && !is_alone).then_some(index)
     }
+}
 
-    /// `None`: the file is missing or damaged, or cannot be read.
-    pub async fn read(self, shared: &DaemonState) -> Option<(ClusterId, Index)> {
-        let content = tokio::fs::read_to_string(self.path(shared)).await.ok()?;
-        let (cluster, index) = content.split_once(' ')?;
-        Some((cluster.parse().ok()?, index.parse().ok()?))
-    }
+/// Reads a file that holds `<cluster id> <index>`. `None`: it is missing or damaged, or cannot be read.
+pub async fn read_index(path: &Path) -> Option<(ClusterId, Index)> {
+    let content = tokio::fs::read_to_string(path).await.ok()?;
+    let (cluster, index) = content.split_once(' ')?;
+    Some((cluster.parse().ok()?, index.parse().ok()?))
 }

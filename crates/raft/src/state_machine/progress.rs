@@ -5,18 +5,25 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Index};
 use wire::task::spawn_blocking;
 
 use crate::limits::PROGRESS_PAUSE;
+use crate::node::directory::FOLDER;
 use crate::shared::DaemonState;
-use crate::state_machine::marker::Marker;
+use crate::state_machine::marker::read_index;
+
+/// The file holds `<cluster id> <index>`.
+fn path(shared: &DaemonState) -> PathBuf {
+    shared.config.data_dir.join(FOLDER).join("applied")
+}
 
 /// The last entry that a state machine of this node is known to have run. 0: the file is missing, damaged, or of another cluster.
 pub async fn read(shared: &DaemonState, cluster: ClusterId) -> Index {
-    let found = Marker::APPLIED.read(shared).await;
+    let found = read_index(&path(shared)).await;
     found.filter(|it| it.0 == cluster).map_or(0, |it| it.1)
 }
 
@@ -34,10 +41,7 @@ pub async fn keep(shared: Arc<DaemonState>) {
             Err(_) => return,
         };
         // All texts have one length, so that a single write replaces the last one.
-        let (path, text) = (
-            Marker::APPLIED.path(&shared),
-            format!("{cluster} {index:020}"),
-        );
+        let (path, text) = (path(&shared), format!("{cluster} {index:020}"));
         let write = move || {
             let mut options = File::options();
             let file = options
