@@ -136,7 +136,7 @@ impl NodeLog {
         let survivor = Survivor {
             ends: stopped.last,
             configuration: stopped.configuration.clone(),
-            may_vote: stopped.may_vote,
+            may_vote: stopped.may_vote(),
         };
         NodeLog {
             address: None,

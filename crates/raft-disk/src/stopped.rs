@@ -105,8 +105,6 @@ pub struct Stopped {
     pub configuration: Arc<Configuration>,
     /// The recovery to which the node has promised itself.
     pub promised: Option<Recovery>,
-    /// If its daemons were started again, the node could still vote in the old cluster.
-    pub may_vote: bool,
     /// The node was removed from the old cluster, by an operator or otherwise.
     pub has_left: bool,
     /// Set if the log lacks entries that the node has once acknowledged, under this id or a later one.
@@ -116,6 +114,12 @@ pub struct Stopped {
 }
 
 impl Stopped {
+    /// Whether the node could still vote in the old cluster, if its daemons were started again.
+    #[must_use]
+    pub fn may_vote(&self) -> bool {
+        !self.has_left && self.lost.is_none()
+    }
+
     /// For disaster recovery: locks the data directory `path` of a stopped node and reads its Raft log, so that a new cluster
     /// can be started from that log. As at a normal start, a torn write at the end of the log is erased.
     ///
@@ -226,7 +230,6 @@ impl Stopped {
         // is about this node and this cluster, and the recovery has not ended.
         let promised = Recovery::read(&*data)?.filter(|it| it.binds(node, Some(cluster_id)));
         Ok(Some(Stopped {
-            may_vote: !has_left && lost.is_none(),
             has_left,
             data,
             member,

@@ -134,7 +134,7 @@ fn folders_that_were_moved_aside_are_put_back_whenever_the_power_goes() {
             let member = Arc::new(SimDisk::new(2));
             let found = Stopped::read_folder(data, member, log.clone(), name);
             let mut found = found.map_err(|error| error.to_string())?.unwrap();
-            assert!(is_back || !found.may_vote, "its id was given up");
+            assert!(is_back || !found.may_vote(), "its id was given up");
             let begun = found.begin(NEW, String::new());
             begun.map_err(|error| error.to_string())
         };
@@ -208,7 +208,7 @@ fn only_a_directory_that_nobody_uses_and_that_has_a_log_is_taken() {
     write_witness(path, NODE);
     let mut stopped = Stopped::open(path).unwrap();
     assert_eq!((stopped.node, stopped.last), (NODE, LAST));
-    assert!(stopped.lost.is_some() && !stopped.may_vote);
+    assert!(stopped.lost.is_some() && !stopped.may_vote());
     DirectoryLock::acquire(&raft).unwrap_err();
     stopped.begin(NEW, String::new()).unwrap();
     drop(stopped);
