@@ -93,8 +93,7 @@ impl<'a> Conditions<'a> {
     /// 412 if one fails.
     pub fn check_write(&self, file: &File) -> S3Result<()> {
         let has_changed = matches(file, self.if_match, self.if_unmodified_since) == Some(false);
-        let is_not = self.if_none_match.map_or("", bare_etag);
-        if has_changed || !is_not.is_empty() && is_among(is_not, file) {
+        if has_changed || self.if_none_match.is_some_and(|it| is_among(it, file)) {
             return Err(precondition_failed());
         }
         Ok(())

@@ -21,35 +21,40 @@ const FILE_NAME: &str = "${filename}";
 /// It is replaced at most so often, because this happens before anybody knows who sends the form.
 const FILE_NAMES_MAX: usize = 16;
 
-/// Replaces [`FILE_NAME`] in the fields that come before the file. The S3 library then judges the result by the form's policy.
-///
-/// # Errors
-/// The form has a policy and no signature. The library would only say that strangers may not upload.
-pub fn prepare_form(form: Bytes) -> S3Result<Bytes> {
+/// Splits a form into the text before its file, and the rest, which begins with the file's name. The text is empty if there is no file.
+fn split_at_file(form: &[u8]) -> (&str, &[u8]) {
     let marker = b"; name=\"file\"";
     let is_marker = |it: &[u8]| it.eq_ignore_ascii_case(marker);
     let begin = form.windows(marker.len()).position(is_marker);
     let (fields, file) = form.split_at(begin.map_or(0, |at| at + marker.len()));
-    let fields = str::from_utf8(fields).unwrap_or_default();
-    let names = fields.to_ascii_lowercase();
+    (str::from_utf8(fields).unwrap_or_default(), file)
+}
+
+/// Refuses a form that has a policy and no signature. The S3 library would only say that strangers may not upload.
+pub fn check_signed(form: &[u8]) -> S3Result<()> {
+    let names = split_at_file(form).0.to_ascii_lowercase();
     if names.contains("; name=\"policy\"") && !names.contains("signature\"") {
         let sentence =
             "the form has a policy, but no signature before its file. Nothing was stored";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
+    Ok(())
+}
+
+/// Replaces [`FILE_NAME`] in the fields that come before the file. The S3 library then judges the result by the form's policy.
+pub fn with_file_name(form: Bytes) -> Bytes {
+    let (fields, file) = split_at_file(&form);
     // Some browsers send the whole path.
     let rest = file.strip_prefix(b"; filename=\"");
     let path = rest.and_then(|it| it.split(|byte| *byte == b'"').next());
     let name = path.and_then(|it| str::from_utf8(it).ok()?.rsplit(['/', '\\']).next());
-    Ok(
-        match name.filter(|it| (1..=KEY_BYTES).contains(&it.len())) {
-            Some(name) if fields.contains(FILE_NAME) => {
-                let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
-                [fields.as_bytes(), file].concat().into()
-            }
-            _ => form,
-        },
-    )
+    match name.filter(|it| (1..=KEY_BYTES).contains(&it.len())) {
+        Some(name) if fields.contains(FILE_NAME) => {
+            let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
+            [fields.as_bytes(), file].concat().into()
+        }
+        _ => form,
+    }
 }
 
 /// An extension of the request, in which `post_object` reports the file that it has stored.
@@ -101,7 +106,7 @@ impl S3 for Node {
         let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
         let has_condition = request.headers.keys().any(is_condition);
         let (form, mut headers) = (request.input, HeaderMap::new());
-        // `prepare_form` has found nothing to put in its place. All such uploads would overwrite one file.
+        // `with_file_name` has found nothing to put in its place. All such uploads would overwrite one file.
         if form.key.contains(FILE_NAME) {
             let sentence =
                 "the file of the form has no usable name for ${filename}. Nothing was stored";

@@ -36,8 +36,8 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 
 static TURNS: Transfers = Transfers::new(TRANSFERS, TURN_WAIT, STALL_MAX);
 
-/// Forms of browsers have a shorter queue of their own: each is in memory as a whole, before anybody knows who sends it.
-pub static FORM_TURNS: Transfers = Transfers::new(16, TURN_WAIT, STALL_MAX);
+/// Forms of browsers and bodies without a length have a shorter queue: each is in memory as a whole, before anybody knows who sends it.
+pub static BUFFER_TURNS: Transfers = Transfers::new(16, TURN_WAIT, STALL_MAX);
 
 /// The answer to a request, or the error that the client gets.
 pub type Response<T = Body> = S3Result<S3Response<T>>;

@@ -17,14 +17,14 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 
-use super::request::{FORM_TURNS, wait_in};
+use super::request::{BUFFER_TURNS, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
-use super::{forms::FormOutcome, forms::prepare_form, presigned::restore_signed_headers};
+use super::{forms, presigned::restore_signed_headers};
 use crate::{node::Node, page};
 
 /// The largest file in the form of a browser, or in a request without a length. See [`read_whole`].
-const FORM_BYTES_MAX: u64 = 8 << 20;
+const BUFFERED_BYTES_MAX: u64 = 8 << 20;
 
 /// Room for the other fields of a form.
 const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
@@ -49,7 +49,7 @@ impl Service {
         s3.set_route(node.clone());
         s3.set_auth(node.clone());
         let mut limits = S3Config::default();
-        limits.post_object_max_file_size = FORM_BYTES_MAX;
+        limits.post_object_max_file_size = BUFFERED_BYTES_MAX;
         s3.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
         let (s3, about) = (s3.build(), about.build());
         Service { s3, about }
@@ -105,7 +105,7 @@ impl Service {
         } else if body.size_hint().exact().is_none() && has_signed_body(&head.headers) {
             // Some proxies drop `Content-Length`, and the stores must know the size before the first byte.
             let sentence = "a body of more than 8 MiB needs Content-Length. Nothing was stored";
-            let whole = read_whole(&head, body, FORM_BYTES_MAX).await?;
+            let whole = read_whole(&head, body, BUFFERED_BYTES_MAX).await?;
             let whole = whole.ok_or_else(|| s3_error!(MissingContentLength, "{sentence}"))?;
             head.headers.insert(CONTENT_LENGTH, whole.len().into());
             body = whole.into();
@@ -116,12 +116,13 @@ impl Service {
     /// Reads the form of a browser, and passes it on to the S3 library.
     async fn pass_on_form(&self, mut head: Parts, form: Body) -> S3Result<Response> {
         // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
-        let form = read_whole(&head, form, FORM_BYTES_MAX + FORM_FIELDS_BYTES_MAX).await?;
+        let form = read_whole(&head, form, BUFFERED_BYTES_MAX + FORM_FIELDS_BYTES_MAX).await?;
         let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
-        let form = prepare_form(form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?)?;
-        let outcome = FormOutcome::default();
+        let form = form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?;
+        forms::check_signed(&form)?;
+        let outcome = forms::FormOutcome::default();
         head.extensions.insert(outcome.clone());
-        let request = Request::from_parts(head, form.into());
+        let request = Request::from_parts(head, forms::with_file_name(form).into());
         let response = self.call_library(request).await;
         // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
         // error about an empty or invalid redirect, which S3 ignores.
@@ -155,7 +156,7 @@ async fn read_whole(head: &Parts, body: Body, most: u64) -> S3Result<Option<Byte
     if body.size_hint().lower() > most {
         return Ok(None);
     }
-    wait_in(&FORM_TURNS, &head.extensions).await?;
+    wait_in(&BUFFER_TURNS, &head.extensions).await?;
     // Each piece is copied. If they were kept, a body that comes byte by byte would need many times its size.
     let (mut pieces, mut whole) = (body.into_data_stream(), Vec::new());
     while let Some(piece) = pieces.try_next().await.map_err(body_broke_off)? {
