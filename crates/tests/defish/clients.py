@@ -421,6 +421,14 @@ def signed_headers():
         assert answer_to("PUT", address, yours).status == 403
         assert answer_to("PUT", address.replace("who=me", "who=you")).status == 403
         assert answer_to("PUT", address + "&x-amz-copy-source=one%2Fc").status == 403
+    # A service may also give out signed headers. Their owner must not get more than the one upload.
+    request = AWSRequest("PUT", sys.argv[1] + "/one/signed", mine, b"")
+    S3SigV4Auth(key, "s3", "us-east-1").add_auth(request)
+    for added, status in [({"x-amz-cf-id": "proxy"}, 200), ({"x-amz-copy-source": "one/c"}, 403), ({"x-amz-meta-more": "1"}, 403)]:
+        assert answer_to("PUT", request.url, {**request.headers, **added}).status == status, added
+    two_lists = request.headers["Authorization"].replace(" ", "SignedHeaders=x-amz-copy-source;x-amz-meta-who, ", 1)
+    added = {"Authorization": two_lists, "x-amz-copy-source": "one/c"}
+    assert answer_to("PUT", request.url, {**request.headers, **added}).status in (400, 403)
     assert send("PUT", "/one/signed?Content-Type=a%2Fb&Cache-Control=private", {"Content-Type": "a/b"}, presigned=True) == 200
     assert send("PUT", "/one/signed?response-content-type=a%2Fb", presigned=True) == 200
     wrongly_signed = answer_to("GET", presign(version_4, "PUT", "/one/signed"))

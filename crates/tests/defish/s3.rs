@@ -41,7 +41,7 @@ pub struct Request<'a> {
     pub path: &'a str,
     /// `a=1&b=2`, in the order of the names, and encoded.
     pub query: &'a str,
-    /// More lines of the head, each with its end.
+    /// More lines of the head, each with its end. They are not signed, except for `x-amz-copy-source` as the only line.
     pub headers: &'a str,
     /// What is sent.
     pub body: &'a [u8],
@@ -148,7 +148,6 @@ impl Client {
 
     /// The head of a request, signed with AWS Signature Version 4.
     pub fn head(&mut self, request: &Request<'_>) -> Vec<u8> {
-        const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
         let (host, date) = (self.at, date());
         let day = &date[..8];
         if self.signing.0 != day {
@@ -166,8 +165,15 @@ impl Client {
             headers,
             body,
         } = request;
+        let (signed, source) = match headers.strip_prefix("x-amz-copy-source: ") {
+            Some(source) => (
+                "host;x-amz-content-sha256;x-amz-copy-source;x-amz-date",
+                format!("x-amz-copy-source:{}\n", source.trim_end()),
+            ),
+            None => ("host;x-amz-content-sha256;x-amz-date", String::new()),
+        };
         let canonical = format!(
-            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\nx-amz-date:{date}\n\n{SIGNED}\n{UNSIGNED}"
+            "{method}\n{path}\n{query}\nhost:{host}\nx-amz-content-sha256:{UNSIGNED}\n{source}x-amz-date:{date}\n\n{signed}\n{UNSIGNED}"
         );
         let canonical = hex(digest(&SHA256, canonical.as_bytes()).as_ref());
         let words = format!("AWS4-HMAC-SHA256\n{date}\n{day}/{SCOPE}\n{canonical}");
@@ -177,7 +183,7 @@ impl Client {
         format!(
             "{method} {path}{asked}{query} HTTP/1.1\r\nhost: {host}\r\ncontent-length: {length}\r\nx-amz-date: {date}\r\n\
              x-amz-content-sha256: {UNSIGNED}\r\nauthorization: AWS4-HMAC-SHA256 Credential={id}/{day}/{SCOPE}, \
-             SignedHeaders={SIGNED}, Signature={signature}\r\n{headers}\r\n"
+             SignedHeaders={signed}, Signature={signature}\r\n{headers}\r\n"
         )
         .into_bytes()
     }

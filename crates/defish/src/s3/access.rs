@@ -99,6 +99,39 @@ pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
     Ok(())
 }
 
+/// These need no signature of their own. A signature in a header covers the first two anyway, and CloudFront adds the last.
+const MAY_BE_UNSIGNED: [&str; 3] = ["x-amz-content-sha256", "x-amz-date", "x-amz-cf-id"];
+
+/// Refuses a header `x-amz-...` that a signature of version 4 does not cover, as S3 does. Version 2 covers them all.
+///
+/// Whoever gets a presigned address, or signed headers, may add headers. With `x-amz-copy-source`, for example, the right to one
+/// upload would copy any file that the key can read.
+pub fn check_headers_signed(request: &Request) -> S3Result<()> {
+    let authorization = request.header("authorization").unwrap_or_default();
+    let signed = match authorization.split_once("SignedHeaders=") {
+        _ if request.has("X-Amz-Signature") => request.param("X-Amz-SignedHeaders"),
+        // The library does not verify the first word of the header, so a second list could be hidden there.
+        Some((_, rest)) if rest.contains("SignedHeaders=") => "",
+        Some((_, rest)) => rest.split_once(',').map_or(rest, |it| it.0),
+        None => return Ok(()),
+    };
+    for (name, value) in &request.http.headers {
+        let name = name.as_str();
+        // The signature covers all parameters of the address.
+        let is_same = |it: &(String, String)| it.0.eq_ignore_ascii_case(name) && *value == it.1;
+        if name.starts_with("x-amz-")
+            && !signed
+                .split(';')
+                .chain(MAY_BE_UNSIGNED)
+                .any(|it| it == name)
+            && !request.params.iter().any(is_same)
+        {
+            return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses what the library leaves out when it verifies a signature: a parameter or a content type that is there twice, and headers
 /// that are no text. Whoever has a presigned address or a form could add them.
 pub fn check_unambiguous(request: &Request) -> S3Result<()> {

@@ -15,8 +15,9 @@ use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
+use super::access::{check_headers_signed, check_unambiguous};
 use super::storing::body_broke_off;
-use super::{UNRESERVED, access::check_unambiguous, presigned::check_presigned};
+use super::{UNRESERVED, presigned::check_presigned};
 use crate::secure::is_plain_text;
 
 /// The largest request in XML: 10,000 parts of an upload take less.
@@ -70,6 +71,7 @@ impl Request {
             params,
         };
         check_unambiguous(&request)?;
+        check_headers_signed(&request)?;
         check_presigned(&mut request)?;
         Ok(request)
     }
