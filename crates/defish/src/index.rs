@@ -420,8 +420,11 @@ async fn until_known<F: Future<Output = IndexResult>>(
             (Err(IndexError::Unknown(reason)), _) => reason,
             // `NoAnswer` means that this attempt surely changed nothing. But an earlier one may have, so the outcome is still unknown.
             (Err(IndexError::NoAnswer(_)), Some(reason)) => reason,
-            // The log has forgotten the ticket, and with it the answer to the earlier attempt.
-            (Err(IndexError::Refused(it)), Some(reason)) if it.why() == Why::TicketEnded => {
+            // The log has forgotten the ticket, and with it the answer to the earlier attempt. Or this refusal has left the ticket open,
+            // so the earlier attempt may still succeed.
+            (Err(IndexError::Refused(it)), Some(reason))
+                if it.why() == Why::TicketEnded || !it.uses_up_ticket() =>
+            {
                 return Err(IndexError::Unknown(reason));
             }
             (answer, _) => return answer,
@@ -536,7 +539,10 @@ mod tests {
         let (answer, left) = heard(vec![Ok(Reply::Made(7)), unwritten()]).await;
         assert!(matches!(answer, Err(IndexError::NoAnswer(_))), "{answer:?}");
         assert_eq!(left, 1, "nothing was written, so the caller decides");
-        let (answer, _) = heard(vec![Err(no_ticket()), unknown()]).await;
-        assert!(matches!(answer, Err(IndexError::Unknown(_))), "{answer:?}");
+        for why in [Why::TicketEnded, Why::TooFewHolders] {
+            let refusal = Err(IndexError::Refused(Refusal::new(why, "")));
+            let (answer, _) = heard(vec![refusal, unknown()]).await;
+            assert!(matches!(answer, Err(IndexError::Unknown(_))), "{answer:?}");
+        }
     }
 }
