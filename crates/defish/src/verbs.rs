@@ -135,8 +135,14 @@ impl Raft {
             None => Credentials::default(),
         };
         let index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
+        let stores = match index.stores().await {
+            Err(error) if self.endpoints.contains(":6006") => anyhow::bail!(
+                "6006 is the port of S3, and this command asks the log: name port 6004 in --endpoints or RAFT_ENDPOINTS. {error}"
+            ),
+            stores => stores?,
+        };
         anyhow::ensure!(
-            !index.stores().await?.is_empty(),
+            !stores.is_empty(),
             "no store has started yet: `raft-client status` says what the cluster waits for"
         );
         Ok(index)

@@ -426,6 +426,18 @@ fn a_wrong_port_is_not_taken_for_a_missing_file() {
     let refused = files.run(1, &["get", "--endpoint", &raft, "photos/cat", "-"]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("check AWS_ENDPOINT_URL"), "{said}");
+    let with_path = files.s3(1) + "/photos";
+    let s3_port = files.s3(1).replace("http://", "");
+    for (words, advice) in [
+        (
+            &["put", "--endpoint", &with_path, "/dev/null", "new/cat"][..],
+            "must end with its host or port",
+        ),
+        (&["status", "--endpoints", &s3_port], "name port 6004"),
+    ] {
+        let said = String::from_utf8(files.run(1, words).stderr).unwrap();
+        assert!(said.contains(advice), "{said}");
+    }
 }
 
 #[test]

@@ -69,6 +69,11 @@ impl Options {
             is_secure || endpoint.starts_with("http://"),
             "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure"
         );
+        // A path would be taken for the bucket, and the file would be stored under another name.
+        ensure!(
+            endpoint.matches('/').count() == 2 && !endpoint.contains(['?', '#']),
+            "the address of S3 must end with its host or port, and {endpoint:?} does not. The bucket belongs in BUCKET/NAME"
+        );
         // The cluster's CA certificate, the only one that this client trusts. Plain HTTP needs none.
         let mut authority = Vec::new();
         if is_secure {
