@@ -196,6 +196,9 @@ pub enum Job {
     /// Move it out of the way, to where people can find it. But if the log has a part with this id, and the copy has its size and
     /// checksums, the copy stays. In both cases the job is done.
     Aside(u64, Option<Part>),
+    /// The log names this store as a holder, but another cluster may have used the same id. If the label of the copy shows another size
+    /// or other checksums, move the copy aside, and fail. A copy whose label cannot be read stays, and the job is done.
+    Identify(u64, Part),
 }
 
 impl Job {
@@ -203,7 +206,7 @@ impl Job {
     fn id(&self) -> u64 {
         match *self {
             Job::Copy(id, ..) | Job::Check(id, _) | Job::CheckArrived(id, _) => id,
-            Job::Delete(id) | Job::Aside(id, _) => id,
+            Job::Delete(id) | Job::Aside(id, _) | Job::Identify(id, _) => id,
         }
     }
 }
@@ -241,6 +244,10 @@ pub struct Keeper {
     is_foreign_disk: bool,
     /// Parts that a walk has found, and that may be from the other cluster.
     undecided: BTreeSet<u64>,
+    /// A walk has ended, so all parts that the disk had at the start were seen.
+    has_seen_disk: bool,
+    /// All parts below this id that the log records for this store have had their [`Job::Identify`].
+    first_unidentified: u64,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
     /// The length of `arrived` when the keeper last asked the log about these parts.
@@ -283,10 +290,8 @@ pub struct Keeper {
     /// The next report. It is sent until it is answered.
     report: Report,
     next_report: Duration,
-    /// A report was sent, and no answer has come since.
+    /// A report was sent, and no answer has come since. Meanwhile the keeper asks the log nothing else.
     is_report_in_doubt: bool,
-    /// The last task was to send it.
-    was_report_sent: bool,
 }
 
 impl Keeper {
@@ -311,7 +316,6 @@ impl Keeper {
     /// The keeper scans all part ids page by page (a *walk*), and compares the disk with the file index in the Raft log. The arms
     /// below are the steps for one page, in order.
     pub fn next(&mut self, now: Duration, done: Done) -> Task {
-        let was_report_sent = mem::take(&mut self.was_report_sent);
         // The kind of the result tells which step has just ended.
         match done {
             // Step 1: ask which stores are reachable, how full the disk is, and which parts have newly arrived on it.
@@ -326,7 +330,9 @@ impl Keeper {
                 }
                 self.around = around;
                 self.arrived.extend(mem::take(&mut self.around.arrived));
-                self.undecided.retain(|id| !self.arrived.contains(id));
+                for id in &self.arrived {
+                    self.undecided.remove(id);
+                }
                 // If another cluster used this disk before, and all its parts are moved away, the disk gets this cluster's id.
                 if self.is_foreign_disk && self.report.compared && self.undecided.is_empty() {
                     self.is_foreign_disk = false;
@@ -344,7 +350,7 @@ impl Keeper {
                 self.ask_for_page(now)
             }
             // The report was refused: this store has registered again from another process, or was removed. It must register anew.
-            Done::Answer(Reply::Refused(_)) if was_report_sent => Task::StartAgain,
+            Done::Answer(Reply::Refused(_)) if self.is_report_in_doubt => Task::StartAgain,
             // Step 4: list the same range of ids on the disk.
             Done::Answer(Reply::Parts(page)) => {
                 self.page = page.parts.into_iter().map(|it| (it.id, it.part)).collect();
@@ -537,17 +543,15 @@ impl Keeper {
             || !report.lacks.is_empty()
             || (&report.missing, report.failing) != (&missing, failing)
             || room((report.bytes, report.free)) != room(disk);
-        if !self.is_report_in_doubt && !has_news && now < self.next_report {
+        let must_repeat = self.is_report_in_doubt && !test_removes_rule!(ReportsInOrder);
+        if !must_repeat && !has_news && now < self.next_report {
             return self.ask_for_page(now);
         }
         (report.missing, report.failing) = (missing, failing);
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = disk;
         report.turn += 1;
-        // Always true in production: the report is in doubt until it is answered. One test takes this rule out.
-        self.is_report_in_doubt = !test_removes_rule!(ReportsInOrder);
-        // Tells the next step that a refusal is about this report, and not about a query.
-        self.was_report_sent = true;
+        self.is_report_in_doubt = true;
         Task::Send(report.clone())
     }
 
@@ -577,6 +581,10 @@ impl Keeper {
         let time_since_check = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
         // Begin with all parts on the disk. The loop takes out those that the index records for this store.
         self.unrecorded.extend(time_since_check.keys());
+        // Nothing is left to decide about a part that is gone.
+        let ids = self.page_from.unwrap_or(0)..=self.page_to;
+        let is_gone = |id: &u64| !time_since_check.contains_key(id);
+        self.undecided.extract_if(ids, is_gone).for_each(drop);
         // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
         let is_full_walk = self.max_reachable_holders >= COPIES;
         for (id, part) in page {
@@ -593,6 +601,11 @@ impl Keeper {
                 None if id >= self.first_new_id => {}
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
+                // Any check that is due waits for the next walk, because it would overwrite the bytes of another cluster.
+                Some(_) if is_holder && is_full_walk && self.must_identify(id) => {
+                    self.jobs.push((Job::Identify(id, part), None));
+                    self.are_jobs_left = true;
+                }
                 // A person may have put a good copy back, or the disk may work again.
                 Some(_) if is_holder && is_full_walk && part.damaged => {
                     self.jobs.push((Job::Check(id, part), None));
@@ -611,13 +624,19 @@ impl Keeper {
         self.ask_what_may_be_deleted(now)
     }
 
+    /// Whether the copy of a recorded part may be another cluster's. Only a restored index has such ids: those before its leap.
+    fn must_identify(&self, id: u64) -> bool {
+        self.is_foreign_disk && (self.first_unidentified..self.around.index.first).contains(&id)
+    }
+
     /// Plans to copy a part, if this store should hold it, and it is the turn of parts with so many holders.
     fn plan_copy(&mut self, id: u64, part: Part) {
         let mut from = part.holders.clone();
         from.retain(|holder| self.around.reachable.contains(holder));
-        let is_its_turn =
-            self.max_reachable_holders >= COPIES || from.len() <= self.max_reachable_holders;
-        if self.needs_holder(&part) && !from.is_empty() {
+        if from.is_empty() {
+            return;
+        }
+        if self.needs_holder(&part) {
             self.shortage.first.get_or_insert(id);
             if self.has_holder_to_replace(&part) && self.shortage.last_counted < Some(id) {
                 self.shortage.to_replace += 1;
@@ -632,8 +651,7 @@ impl Keeper {
                     takers.iter().any(|it| it.id == self.store) && !takers.iter().any(fits);
             }
         }
-        if !from.is_empty()
-            && is_its_turn
+        if from.len() <= self.max_reachable_holders
             && self.has_room(part.size)
             && let Some(take) = self.request_if_placed_here(id, &part, part.size)
         {
@@ -702,13 +720,13 @@ impl Keeper {
             self.arrived.remove(&id);
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
-        // The first walk has seen all parts that the disk had at the start.
-        let is_undecided = !self.report.compared || self.undecided.contains(&id);
+        let is_undecided = !self.has_seen_disk || self.undecided.contains(&id);
         let may_be_foreign = self.is_foreign_disk && !has_just_arrived && is_undecided;
         if !disposal.may_delete {
-            // The other cluster may have used the id of a ticket that is open in this one.
-            if may_be_foreign && disposal.part.is_none() {
+            // The other cluster may have used the id of an open ticket, or of a part whose file was deleted lately.
+            if may_be_foreign {
                 self.undecided.insert(id);
+                return None;
             }
             // The part of a deleted file is kept for running downloads, unless the disk is full or a lost copy needs the room.
             return (is_file_deleted && !self.has_room(self.room_wanted())).then_some(delete);
@@ -764,7 +782,7 @@ impl Keeper {
         self.jobs.sort_by_key(|(job, _)| match job {
             Job::Delete(_) | Job::Aside(..) => 0,
             Job::Copy(_, _, sources) => sources.len(),
-            Job::Check(..) | Job::CheckArrived(..) => COPIES,
+            Job::Check(..) | Job::CheckArrived(..) | Job::Identify(..) => COPIES,
         });
         let (mut chosen, mut bytes) = (Vec::new(), 0);
         while bytes < BYTES_AT_ONCE
@@ -826,6 +844,14 @@ impl Keeper {
                     // If the copy has stayed, it belongs to this cluster.
                     self.arrived.extend(part.map(|_| id));
                 }
+                (Job::Identify(id, _), _) => {
+                    self.first_unidentified = id + 1;
+                    if !has_succeeded {
+                        self.report.lacks.push(id);
+                        // The move may have failed.
+                        self.undecided.insert(id);
+                    }
+                }
                 _ => {}
             }
         }
@@ -867,12 +893,15 @@ impl Keeper {
             self.page_from = Some(self.page_to + 1);
             return Task::LookAround;
         }
-        // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones.
-        if !self.report.compared {
+        self.has_seen_disk = true;
+        let is_full_walk = self.max_reachable_holders >= COPIES;
+        // The whole disk has been compared with the index, so other nodes may rely on its copies, and delete their spare ones. On a
+        // foreign disk that takes a full walk, which identifies the copies.
+        if !self.report.compared && (is_full_walk || !self.is_foreign_disk) {
             // Report it at once: `defish status` warns until then.
             (self.report.compared, self.next_report) = (true, now);
         }
-        if self.max_reachable_holders >= COPIES {
+        if is_full_walk {
             (self.page_from, self.walk_ended) = (None, now);
             let has_failed = mem::take(&mut self.has_failed);
             self.failed_walks = if has_failed { self.failed_walks + 1 } else { 0 };
@@ -882,8 +911,8 @@ impl Keeper {
                 self.short_since = now;
             }
             self.last_shortage = mem::take(&mut self.shortage);
-        } else if self.given_up.is_empty() {
-            // No node counts as lost, so no part is more urgent than another.
+        } else if self.given_up.is_empty() && !self.is_foreign_disk {
+            // No node counts as lost, and the full walk has no labels to read, so no repair needs to come first.
             self.begin_walk(COPIES);
         } else {
             self.begin_walk(self.max_reachable_holders + 1);
@@ -970,7 +999,7 @@ mod tests {
     fn an_upload_that_is_just_arriving_does_not_keep_a_disk_foreign() {
         let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
         assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
-        keeper.report.compared = true;
+        (keeper.has_seen_disk, keeper.report.compared) = (true, true);
         let enters = [vec![], vec![7]].map(|arrived| {
             let around = Around {
                 arrived,
@@ -985,7 +1014,7 @@ mod tests {
     fn one_undecided_part_does_not_send_all_later_garbage_aside() {
         let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
         assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
-        keeper.report.compared = true;
+        (keeper.has_seen_disk, keeper.report.compared) = (true, true);
         let garbage = Disposal {
             may_delete: true,
             ..Disposal::default()

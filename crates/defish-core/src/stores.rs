@@ -23,7 +23,11 @@ const NEW_HOLDERS_STAY: u32 = 1006;
 
 /// From this version on, a store that is leaving replaces no holder that it can reach.
 const LEAVING_REPLACES_NONE: u32 = 1007;
-const _: () = assert!(LEAVING_REPLACES_NONE <= crate::VERSION);
+
+/// From this version on, a new holder replaces one that is off the list also if the part has fewer than [`COPIES`] holders. In a cluster
+/// of one or two nodes, the old one would otherwise stay for ever. Where an earlier version has left it, it stays until nodes are added.
+const UNLISTED_REPLACED: u32 = 1008;
+const _: () = assert!(UNLISTED_REPLACED <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -165,16 +169,21 @@ impl Transaction<'_> {
         store.failing = report.failing && self.version >= FAILURES_RECORDED;
         self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
+            let replaced = numbered(STORE, take.instead_of);
+            let is_listed = self.state.get(&replaced)?.is_some();
             // The store may have begun this copy before it was told to leave.
             if store.leaving
                 && self.version >= LEAVING_REPLACES_NONE
                 && take.holders.len() >= COPIES
                 && !store.missing.contains(&take.instead_of)
-                && records::get::<Store>(self.state, &numbered(STORE, take.instead_of))?.is_some()
+                && is_listed
             {
                 continue;
             }
-            self.change_holders(take.part, |part| add_holder(part, store.id, take))?;
+            let must_replace = !is_listed && self.version >= UNLISTED_REPLACED;
+            self.change_holders(take.part, |part| {
+                add_holder(part, store.id, take, must_replace)
+            })?;
         }
         let version = self.version;
         for id in report.lacks {
@@ -237,8 +246,9 @@ impl Transaction<'_> {
     }
 }
 
-/// The store has a good copy. It takes the place of another one only if there are enough, so copies never become fewer.
-fn add_holder(part: &mut Part, store: u64, take: &Take) {
+/// The store has a good copy. It takes the place of another one only if there are enough, or if it `must_replace` that one. So copies
+/// never become fewer.
+fn add_holder(part: &mut Part, store: u64, take: &Take, must_replace: bool) {
     let holders = &mut part.holders;
     if *holders != take.holders {
         return;
@@ -247,10 +257,11 @@ fn add_holder(part: &mut Part, store: u64, take: &Take) {
     if holders.contains(&store) {
         return;
     }
-    if holders.len() < COPIES {
-        holders.push(store);
-    } else if let Some(replaced) = holders.iter_mut().find(|it| **it == take.instead_of) {
-        *replaced = store;
+    let has_enough = holders.len() >= COPIES;
+    match holders.iter_mut().find(|it| **it == take.instead_of) {
+        Some(replaced) if has_enough || must_replace => *replaced = store,
+        _ if has_enough => {}
+        _ => holders.push(store),
     }
 }
 

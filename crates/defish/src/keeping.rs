@@ -149,6 +149,18 @@ impl Node {
                 (Err(error), Some(_)) if error.kind() != ErrorKind::InvalidData => false,
                 _ => self.on_disk(Disk::set_aside, id).await,
             },
+            Job::Identify(id, part) => match self.read_own(&mut 0, move |it| it.label(id)).await {
+                Ok(label) if label.is_of(part.size, &part.checksums) => true,
+                Ok(_) => {
+                    self.on_disk(Disk::set_aside, id).await;
+                    false
+                }
+                // Readers need no label. The next walk checks the bytes.
+                Err(_) => {
+                    self.on_disk(Disk::note_suspect, id).await;
+                    true
+                }
+            },
         }
     }
 

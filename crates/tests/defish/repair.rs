@@ -241,10 +241,10 @@ fn a_node_that_left_the_log_with_the_only_copy_can_bring_it_back() {
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
 }
 
-#[test]
-fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore() {
+/// Restores a snapshot that knows `photos/cat.jpg`, after the only node has founded an empty cluster and has done `meanwhile`.
+fn restored_after_an_empty_cluster(meanwhile: fn(&Files, &Path)) -> Files {
     let mut files = Files::started(1);
-    let [here, back, saved] = ["here", "back", "saved"].map(|it| files.file(it));
+    let [here, saved] = ["here", "saved"].map(|it| files.file(it));
     let data = files.cluster.data(1);
     let lose_the_log = |files: &mut Files| {
         files.cluster.kill(1);
@@ -262,12 +262,7 @@ fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore
     snapshot(&files, &["save", &saved]);
     lose_the_log(&mut files);
     files.start();
-    files
-        .cluster
-        .eventually("the part lies aside", SOON, |_| {
-            std::fs::read_dir(data.join("files/aside")).ok()?.next()
-        })
-        .unwrap();
+    meanwhile(&files, &await_part_aside(&files));
     lose_the_log(&mut files);
     let advice = snapshot(
         &files,
@@ -275,8 +270,40 @@ fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore
     );
     assert!(advice.contains("keep the folder `files`"), "{advice}");
     files.start();
+    files
+}
+
+fn await_part_aside(files: &Files) -> std::path::PathBuf {
+    let aside = files.cluster.data(1).join("files/aside");
+    let first = |_: &_| std::fs::read_dir(&aside).ok()?.next();
+    let found = files.cluster.eventually("a part lies aside", SOON, first);
+    found.unwrap().path()
+}
+
+#[test]
+fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore() {
+    let files = restored_after_an_empty_cluster(|_, _| ());
+    let back = files.file("back");
     files.says(1, &["get", "photos/cat.jpg", &back]);
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+}
+
+#[test]
+fn a_file_of_the_empty_cluster_is_not_taken_for_the_one_with_its_id() {
+    let files = restored_after_an_empty_cluster(|files, old_part| {
+        std::fs::remove_file(old_part).unwrap();
+        let here = files.file("here");
+        std::fs::write(&here, [8; 5000]).unwrap();
+        files.says(1, &["put", &here, "photos/dog.jpg"]);
+        let parts = files.cluster.data(1).join("files/parts");
+        let has_same_id = parts.join(old_part.file_name().unwrap()).exists();
+        assert!(has_same_id, "the test needs that: {old_part:?}");
+    });
+    let kept = std::fs::read(await_part_aside(&files)).unwrap();
+    assert!(kept.starts_with(&[8; 5000]));
+    files.cluster.eventually("the loss is reported", SOON, |_| {
+        files.says(1, &["ls", "--damaged"]).find("cat.jpg")
+    });
 }
 
 #[test]
@@ -294,6 +321,9 @@ fn a_store_that_loses_its_mark_begins_again_and_keeps_its_files() {
         read.status.success().then_some(())
     });
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+    files.cluster.eventually("the warnings end", SOON, |_| {
+        files.says(1, &["status"]).find("\nOK")
+    });
 }
 
 /// Copies the folder `files` from one data directory to another one.

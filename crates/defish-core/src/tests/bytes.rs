@@ -195,6 +195,7 @@ fn history() -> Vec<String> {
     long_texts(&mut log);
     leaving_holders(&mut log);
     late_offers(&mut log);
+    forgotten_holders(&mut log);
     log.lines
 }
 
@@ -318,14 +319,16 @@ fn leaving_holders(log: &mut History) {
     }
 }
 
+/// Starts a store in the restored cluster.
+fn started(log: &mut History, store: u64) -> Holder {
+    log.order(0, start(store, "restored"));
+    let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, store));
+    let start = record.unwrap().unwrap().start;
+    Holder { store, start }
+}
+
 /// Store 4 still leaves, and offers a copy in place of store 5. From version 1007 on, that counts only if it cannot reach store 5.
 fn late_offers(log: &mut History) {
-    let started = |log: &mut History, store| {
-        log.order(0, start(store, "restored"));
-        let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, store));
-        let start = record.unwrap().unwrap().start;
-        Holder { store, start }
-    };
     let holders = vec![holder(1), started(log, 6), started(log, 5)];
     let mut report = Report {
         by: started(log, 4),
@@ -350,6 +353,43 @@ fn late_offers(log: &mut History) {
         log.order(0, Order::Report(report.clone()));
         let part = records::get::<Part>(&log.state, &records::numbered(records::PART, part));
         assert_eq!(part.unwrap().unwrap().holders, [1, 6, third_holder]);
+    }
+}
+
+/// One of the two holders of a part is off the list. From version 1008 on, a new holder takes its place, and is not added beside it.
+fn forgotten_holders(log: &mut History) {
+    let (holders, by) = (vec![holder(1), started(log, 7)], started(log, 8));
+    let tickets = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(holder(1)));
+    let cases = [(1008, &[1, 7, 8][..]), (1007, &[1, 7, 8]), (1008, &[1, 8])];
+    for part in (tickets..).take(cases.len()) {
+        let mut order = put(&part.to_string(), file(5000, None), vec![7]);
+        if let Order::PutFile(put) = &mut order {
+            put.holders.clone_from(&holders);
+        }
+        log.order(part, order);
+    }
+    for (part, (version, expected)) in (tickets..).zip(cases) {
+        log.version = Some(version);
+        // In the first case the store is still listed, and may come back.
+        if part == tickets + 1 {
+            let (store, going) = (7, Going::Forgotten.into());
+            log.order(0, Order::StoreGoes(StoreGoes { store, going }));
+        }
+        let takes = vec![Take {
+            part,
+            holders: vec![1, 7],
+            instead_of: 7,
+        }];
+        let report = Report {
+            by,
+            turn: part,
+            takes,
+            ..Report::default()
+        };
+        log.order(0, Order::Report(report));
+        let part = records::get::<Part>(&log.state, &records::numbered(records::PART, part));
+        assert_eq!(part.unwrap().unwrap().holders, expected);
     }
 }
 

@@ -637,6 +637,88 @@ fn the_files_of_another_cluster_lie_aside() {
     });
 }
 
+/// The nodes have founded an empty cluster, and taken a file, before the snapshot is restored. That file has the id of an old one.
+#[test]
+fn a_part_of_another_cluster_is_not_taken_for_a_recorded_one() {
+    for is_old_file_deleted in [false, true] {
+        let (mut world, mut other) = (World::new(3, 30), World::new(3, 30));
+        world.put("old", 1);
+        other.put("new", 2);
+        let id = world.find("old").file.unwrap().id;
+        assert_eq!(other.find("new").file.unwrap().id, id);
+        if is_old_file_deleted {
+            world.delete("old");
+        }
+        world.cluster = b"second";
+        for at in 0..3 {
+            world.nodes[at].disk = other.nodes[at].disk.clone();
+            // A full disk deletes the parts of deleted files early.
+            world.nodes[at].filler = DISK * at as u64 / 2;
+            world.start(at);
+        }
+        world.pass(MINUTE, 3);
+        let damaged = crate::index_of(&world.state).damaged;
+        assert!(is_old_file_deleted || damaged == 1, "the loss is hidden");
+        world.pass(HOUR, 3);
+        let is_done = |it: &Node| it.disk.aside.contains(&id) && it.disk.cluster == b"second";
+        assert!(world.nodes.iter().all(is_done), "the new file is not kept");
+        world.verdict().unwrap();
+    }
+}
+
+/// The holders have another cluster's part under the id, and a store that is no holder has the only right copy.
+#[test]
+fn a_spare_copy_waits_until_the_holders_have_identified_theirs() {
+    for seed in 40..60 {
+        let mut world = World::new(4, seed);
+        world.put("old", 1);
+        let id = world.find("old").file.unwrap().id;
+        world.nodes[3].disk.parts = world.nodes[0].disk.parts.clone();
+        world.cluster = b"second";
+        for at in 0..3 {
+            world.nodes[at].disk.parts.get_mut(&id).unwrap().tag = 2;
+        }
+        (0..4).for_each(|at| world.start(at));
+        // After each step of the holders, the other store does all that it may.
+        for _ in 0..100 {
+            world.now += MINUTE;
+            (0..3).for_each(|at| world.step(at));
+            world.start(3);
+            world.work(3);
+        }
+        world.pass(HOUR, 3);
+        all_read(&world, "old", 1).unwrap();
+    }
+}
+
+#[test]
+fn a_part_that_vanishes_does_not_keep_a_disk_foreign() {
+    let mut world = World::new(3, 31);
+    let ticket = world.ticket();
+    world.write(0, ticket, 1);
+    world.nodes[0].disk.cluster = b"other".to_vec();
+    world.start(0);
+    world.pass(MINUTE, 3);
+    assert_eq!(world.nodes[0].disk.cluster, b"other", "the ticket is open");
+    world.nodes[0].disk.parts.clear();
+    world.pass(HOUR, 3);
+    assert_eq!(world.nodes[0].disk.cluster, world.cluster);
+}
+
+#[test]
+fn a_store_that_has_lost_its_mark_is_replaced_also_in_a_small_cluster() {
+    let mut world = World::new(2, 32);
+    world.put("cat", 7);
+    world.nodes[0].disk.mark = 0;
+    world.start(0);
+    world.pass(HOUR, 3);
+    let mut stores = Vec::from_iter(world.nodes.iter().map(|it| it.disk.mark));
+    stores.sort_unstable();
+    let holders = Vec::from_iter(crate::index_of(&world.state).held.into_keys());
+    assert_eq!(holders, stores);
+    all_read(&world, "cat", 7).unwrap();
+}
+
 #[test]
 fn room_is_left() {
     prove(Rule::RoomIsLeft, || {

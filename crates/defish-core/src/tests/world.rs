@@ -509,6 +509,12 @@ impl World {
             }
             Job::Delete(id) => self.remove(at, id),
             Job::Aside(id, Some(part)) if self.nodes[at].has(id, part.checksums[0]) => true,
+            Job::Identify(id, part) if self.nodes[at].has(id, part.checksums[0]) => true,
+            Job::Identify(id, _) => {
+                self.nodes[at].disk.aside.insert(id);
+                self.nodes[at].disk.parts.remove(&id);
+                false
+            }
             Job::Aside(id, _) => {
                 self.nodes[at].disk.aside.insert(id);
                 self.remove(at, id)
