@@ -12,6 +12,8 @@
 //! | the ticket is open | yes | leaves it |
 //! | nothing | yes | deletes it |
 //!
+//! A *foreign* disk was used by another cluster before. There the keeper first moves aside what is not this cluster's.
+//!
 //! The keeper uses no files and no clock. Its host does one [`Task`] after the other, and tells what came of it:
 //!
 //! ```text
@@ -246,8 +248,8 @@ pub struct Keeper {
     undecided: BTreeSet<u64>,
     /// A walk has ended, so all parts that the disk had at the start were seen.
     has_seen_disk: bool,
-    /// All parts below this id that the log records for this store have had their [`Job::Identify`].
-    first_unidentified: u64,
+    /// Lower ids were given before the index was restored. If the log records a higher one for this store, the copy is this cluster's.
+    first_own_id: u64,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
     /// The length of `arrived` when the keeper last asked the log about these parts.
@@ -303,6 +305,7 @@ impl Keeper {
             store,
             pace,
             is_foreign_disk: !cluster.is_empty() && *cluster != *started.index.cluster,
+            first_own_id: started.index.first,
             page_from: Some(0),
             report,
             ..Self::default()
@@ -601,8 +604,13 @@ impl Keeper {
                 None if id >= self.first_new_id => {}
                 // Other stores hold the part. Copy it if this store should hold it too.
                 None => self.plan_copy(id, part),
-                // Any check that is due waits for the next walk, because it would overwrite the bytes of another cluster.
-                Some(_) if is_holder && is_full_walk && self.must_identify(id) => {
+                // The first walk only notes the copies that may be foreign, so that urgent repairs need not wait for all their labels.
+                Some(_) if is_holder && self.is_foreign_disk && !self.has_seen_disk => {
+                    self.undecided
+                        .extend((id < self.first_own_id).then_some(id));
+                }
+                // This comes before any check, which would overwrite the bytes of another cluster.
+                Some(_) if is_holder && is_full_walk && self.undecided.contains(&id) => {
                     self.jobs.push((Job::Identify(id, part), None));
                     self.are_jobs_left = true;
                 }
@@ -622,11 +630,6 @@ impl Keeper {
             }
         }
         self.ask_what_may_be_deleted(now)
-    }
-
-    /// Whether the copy of a recorded part may be another cluster's. Only a restored index has such ids: those before its leap.
-    fn must_identify(&self, id: u64) -> bool {
-        self.is_foreign_disk && (self.first_unidentified..self.around.index.first).contains(&id)
     }
 
     /// Plans to copy a part, if this store should hold it, and it is the turn of parts with so many holders.
@@ -721,7 +724,12 @@ impl Keeper {
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
         let is_undecided = !self.has_seen_disk || self.undecided.contains(&id);
-        let may_be_foreign = self.is_foreign_disk && !has_just_arrived && is_undecided;
+        let is_holder = disposal
+            .part
+            .as_ref()
+            .is_some_and(|it| it.is_on(self.store));
+        let is_own = has_just_arrived || (is_holder && id >= self.first_own_id);
+        let may_be_foreign = self.is_foreign_disk && !is_own && is_undecided;
         if !disposal.may_delete {
             // The other cluster may have used the id of an open ticket, or of a part whose file was deleted lately.
             if may_be_foreign {
@@ -844,14 +852,8 @@ impl Keeper {
                     // If the copy has stayed, it belongs to this cluster.
                     self.arrived.extend(part.map(|_| id));
                 }
-                (Job::Identify(id, _), _) => {
-                    self.first_unidentified = id + 1;
-                    if !has_succeeded {
-                        self.report.lacks.push(id);
-                        // The move may have failed.
-                        self.undecided.insert(id);
-                    }
-                }
+                (Job::Identify(id, _), _) if !has_succeeded => self.report.lacks.push(id),
+                (Job::Identify(id, _), _) => drop(self.undecided.remove(&id)),
                 _ => {}
             }
         }
@@ -872,9 +874,9 @@ impl Keeper {
     /// Advances the *walk*: the scan, page by page, that compares all part ids in the file index with this node's disk, and makes
     /// missing copies. `Task::LookAround` begins the work on the page at `page_from`.
     ///
-    /// A walk copies only parts with at most `max_reachable_holders` reachable copies. After the loss of a node this limit rises by one
-    /// with each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all parts, and is the
-    /// last.
+    /// A walk copies only parts with at most `max_reachable_holders` reachable copies. After the loss of a node, and on a foreign disk,
+    /// this limit rises by one with each walk, so that the parts in most danger come first. The walk with the limit [`COPIES`] covers all
+    /// parts, and is the last.
     fn advance_walk(&mut self, now: Duration) -> Task {
         self.failed.clear();
         if self.page_from.is_none() {
@@ -912,7 +914,7 @@ impl Keeper {
             }
             self.last_shortage = mem::take(&mut self.shortage);
         } else if self.given_up.is_empty() && !self.is_foreign_disk {
-            // No node counts as lost, and the full walk has no labels to read, so no repair needs to come first.
+            // Urgent walks come first only if a node is lost, or if the full walk is slow because it reads all labels.
             self.begin_walk(COPIES);
         } else {
             self.begin_walk(self.max_reachable_holders + 1);

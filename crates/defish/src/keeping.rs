@@ -152,6 +152,9 @@ impl Node {
             Job::Identify(id, part) => match self.read_own(&mut 0, move |it| it.label(id)).await {
                 Ok(label) if label.is_of(part.size, &part.checksums) => true,
                 Ok(_) => {
+                    tracing::warn!(
+                        "part {id} on this disk is a file of another cluster: it goes to files/aside"
+                    );
                     self.on_disk(Disk::set_aside, id).await;
                     false
                 }

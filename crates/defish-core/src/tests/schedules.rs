@@ -640,15 +640,13 @@ fn the_files_of_another_cluster_lie_aside() {
 /// The nodes have founded an empty cluster, and taken a file, before the snapshot is restored. That file has the id of an old one.
 #[test]
 fn a_part_of_another_cluster_is_not_taken_for_a_recorded_one() {
-    for is_old_file_deleted in [false, true] {
+    // The old file is deleted after so many steps of the keepers.
+    for deleted_after in [None, Some(0), Some(8), Some(12)] {
         let (mut world, mut other) = (World::new(3, 30), World::new(3, 30));
         world.put("old", 1);
         other.put("new", 2);
         let id = world.find("old").file.unwrap().id;
         assert_eq!(other.find("new").file.unwrap().id, id);
-        if is_old_file_deleted {
-            world.delete("old");
-        }
         world.cluster = b"second";
         for at in 0..3 {
             world.nodes[at].disk = other.nodes[at].disk.clone();
@@ -656,9 +654,16 @@ fn a_part_of_another_cluster_is_not_taken_for_a_recorded_one() {
             world.nodes[at].filler = DISK * at as u64 / 2;
             world.start(at);
         }
+        if let Some(steps) = deleted_after {
+            (0..3 * steps).for_each(|step| world.step(step % 3));
+            world.delete("old");
+        }
         world.pass(MINUTE, 3);
         let damaged = crate::index_of(&world.state).damaged;
-        assert!(is_old_file_deleted || damaged == 1, "the loss is hidden");
+        assert!(
+            deleted_after.is_some() || damaged == 1,
+            "the loss is hidden"
+        );
         world.pass(HOUR, 3);
         let is_done = |it: &Node| it.disk.aside.contains(&id) && it.disk.cluster == b"second";
         assert!(world.nodes.iter().all(is_done), "the new file is not kept");
