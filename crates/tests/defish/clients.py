@@ -553,6 +553,7 @@ def old_signatures():
     for date, status, code in [
         (format_datetime(now, usegmt=True), 200, b""),
         (format_datetime(now.astimezone(zone)), 200, b""),
+        (format_datetime(now, usegmt=True).replace("GMT", "UTC"), 200, b""),
         (format_datetime(now.replace(tzinfo=zone)), 403, b"RequestTimeTooSkewed"),
         (format_datetime(now + timedelta(hours=1)), 403, b"RequestTimeTooSkewed"),
         ("Fri, 31 Dec 9999 23:59:59 -0100", 403, b"RequestTimeTooSkewed"),
@@ -563,6 +564,60 @@ def old_signatures():
         signer.add_auth(request)
         answer = answer_to("GET", request.url, request.headers)
         assert answer.status == status and code in answer.read(), date
+
+
+def narrow_grants():
+    """Who holds one signed request gets no more than that request. Prints all cases that fail, and not only the first."""
+    key, found = boto3.Session().get_credentials(), {}
+    one.put_object(Bucket="one", Key="grant", Body=b"0123456789")
+
+    def signed(signer, method, path, headers):
+        request = AWSRequest(method, sys.argv[1] + path, headers, b"")
+        signer.add_auth(request)
+        return request
+
+    def status(request, added):
+        """Sends UTF-8. A list in `added` becomes several lines."""
+        address = urllib.parse.urlsplit(request.url)
+        connection = http.client.HTTPConnection(address.netloc, timeout=DEADLINE_S)
+        connection.putrequest(request.method, f"{address.path}?{address.query}")
+        for name, values in {**request.headers, "Content-Length": "0", **added}.items():
+            for value in values if isinstance(values, list) else [values]:
+                connection.putheader(name, value.encode())
+        connection.endheaders()
+        return connection.getresponse().status
+
+    version_4, presigner = S3SigV4Auth(key, "s3", "us-east-1"), S3SigV4QueryAuth(key, "s3", "us-east-1")
+    ranged = signed(presigner, "GET", "/one/grant", {"Range": "bytes=0-1"})
+    assert status(ranged, {}) == 206
+    found["If-Range"] = status(ranged, {"If-Range": '"other"'})
+    found["a rare space"] = status(ranged, {"Range": "bytes=0-1\u00a0"})
+    copy = signed(version_4, "PUT", "/one/granted", {"x-amz-copy-source": "one/grant,public"})
+    found["two lines"] = status(copy, {"x-amz-copy-source": ["one/grant", "public"]})
+
+    moved = signed(presigner, "GET", "/one/grant", {})
+    moved.url, signature = moved.url.split("&X-Amz-Signature=")
+    params = dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(moved.url).query))
+    header = f"AWS4-HMAC-SHA256 Credential={params['X-Amz-Credential']}, SignedHeaders=host, Signature={signature}"
+    added = {"Authorization": header, "x-amz-date": params["X-Amz-Date"], "x-amz-content-sha256": "UNSIGNED-PAYLOAD"}
+    found["an address as a header"] = status(moved, added)
+
+    now, version_2 = datetime.now(timezone.utc), HmacV1Auth(key)
+    version_2._get_date = lambda: ""
+    yesterday = format_datetime(now - timedelta(days=1))
+    old = signed(version_2, "GET", "/one/grant", {"x-amz-date": yesterday})
+    found["a new date"] = status(old, {"x-amz-date": yesterday + "\u00a0", "Date": format_datetime(now)})
+
+    assert post_form("granted", **{"Content-Type": "video/webm;codecs=vp8,opus"}) == 204
+    found["a list of types"] = post_form("granted", **{"Content-Type": "image/png,text/html"})
+
+    upload = {"Bucket": "one", "Key": "granted"}
+    upload["UploadId"] = one.create_multipart_upload(**upload)["UploadId"]
+    etag = one.upload_part(**upload, PartNumber=1, Body=b"1")["ETag"]
+    parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    md5_of_nothing = {"Content-MD5": "1B2M2Y8AsgTpgAmY7PhCfg=="}
+    found["other parts"] = send("POST", f"/one/granted?uploadId={upload['UploadId']}", md5_of_nothing, parts.encode())
+    assert all(it in (400, 403) for it in found.values()), found
 
 
 def post_form(*arguments, **fields):
@@ -581,6 +636,6 @@ def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=()
 
 one.create_bucket(Bucket="one")
 operations = (files, chunks, conditions, races, listings, uploads, addresses, signed_headers, answers_to_uploads, access_lists)
-for part in (*operations, refusals, forms, old_signatures):
+for part in (*operations, refusals, forms, old_signatures, narrow_grants):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

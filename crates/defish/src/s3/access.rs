@@ -13,7 +13,7 @@ use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::request::Request;
+use super::{headers::begins_with, request::Request};
 use crate::node::Node;
 
 #[async_trait::async_trait]
@@ -83,13 +83,14 @@ const AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
 /// repeat it later. The library checks only the dates of version 4.
 pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
-    let text = |name: &str| headers.get(name).and_then(|it| it.to_str().ok());
-    if !text("authorization").is_some_and(|it| it.starts_with("AWS ")) {
+    if !begins_with(headers, "authorization", "AWS ") {
         return Ok(());
     }
-    let date = text("x-amz-date").or(text("date")).unwrap_or_default();
-    // s3cmd writes the time zone as a number.
-    let date = OffsetDateTime::parse(date, &Rfc2822).ok();
+    // With `x-amz-date`, the signature does not cover `Date`. So that never counts then, even if `x-amz-date` cannot be read.
+    let date = headers.get("x-amz-date").or(headers.get("date"));
+    let date = date.and_then(|it| it.to_str().ok()).unwrap_or_default();
+    // s3cmd writes the time zone as a number, and rclone as UTC.
+    let date = OffsetDateTime::parse(&date.replace(" UTC", " GMT"), &Rfc2822).ok();
     let date = date.filter(|it| it.unix_timestamp() >= 0);
     let date = date.ok_or_else(|| s3_error!(AccessDenied, "the request has no valid date"))?;
     if (OffsetDateTime::now_utc() - date).abs() > AGE_MAX {
@@ -115,17 +116,17 @@ pub fn check_headers_signed(request: &Request) -> S3Result<()> {
         Some((_, rest)) => rest.split_once(',').map_or(rest, |it| it.0),
         None => return Ok(()),
     };
+    let is_signed = |name: &str| signed.split(';').any(|it| it == name);
     for (name, value) in &request.http.headers {
         let name = name.as_str();
+        // `If-Range` can turn a signed range into the whole file.
+        let must_be_signed = match name {
+            "if-range" => is_signed("range"),
+            _ => name.starts_with("x-amz-") && !MAY_BE_UNSIGNED.contains(&name),
+        };
         // The signature covers all parameters of the address.
         let is_same = |it: &(String, String)| it.0.eq_ignore_ascii_case(name) && *value == it.1;
-        if name.starts_with("x-amz-")
-            && !signed
-                .split(';')
-                .chain(MAY_BE_UNSIGNED)
-                .any(|it| it == name)
-            && !request.params.iter().any(is_same)
-        {
+        if must_be_signed && !is_signed(name) && !request.params.iter().any(is_same) {
             return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
         }
     }
@@ -141,9 +142,21 @@ pub fn check_unambiguous(request: &Request) -> S3Result<()> {
         let sentence = "a parameter or the content type is there twice";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    let is_text = |value: &[u8]| str::from_utf8(value).is_ok();
-    match headers.iter().find(|(_, it)| !is_text(it.as_bytes())) {
-        Some((name, _)) => Err(s3_error!(InvalidArgument, "{name} must be UTF-8")),
-        None => Ok(()),
+    for (name, value) in headers {
+        let Ok(text) = str::from_utf8(value.as_bytes()) else {
+            return Err(s3_error!(InvalidArgument, "{name} must be UTF-8"));
+        };
+        // The library joins repeated headers with a comma, and trims all spaces of Unicode. Here that text would select other bytes.
+        let selects_bytes = name == "range" || name.as_str().starts_with("x-amz-copy-source");
+        let is_rare_space = |it: char| it.is_whitespace() && !it.is_ascii();
+        if selects_bytes
+            && (headers.get_all(name).iter().count() > 1 || text.contains(is_rare_space))
+        {
+            let sentence = format!(
+                "{name} is there twice, or has a space that is not ASCII: percent-encode it"
+            );
+            return Err(s3_error!(InvalidArgument, "{sentence}"));
+        }
     }
+    Ok(())
 }

@@ -76,16 +76,7 @@ impl Checks {
     /// A checksum does not match, or `Content-MD5` is malformed.
     pub fn finish(self) -> S3Result<(String, String)> {
         let md5 = self.md5.finalize();
-        if let Some(expected) = self.headers.get("content-md5") {
-            let expected = BASE64_STANDARD.decode(expected).unwrap_or_default();
-            if expected.len() != md5.len() {
-                let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was changed";
-                return Err(s3_error!(InvalidDigest, "{sentence}"));
-            }
-            if expected != md5[..] {
-                return Err(checksum_mismatch());
-            }
-        }
+        check_md5(&self.headers, &md5)?;
         let (mut stored, trailers) = (None, self.trailers.as_ref());
         for (name, sum) in self.sums {
             let find = |it: &HeaderMap| it.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
@@ -99,6 +90,21 @@ impl Checks {
         }
         Ok((hex(md5), stored.unwrap_or_default()))
     }
+}
+
+/// Compares the `md5` of a body with the header `Content-MD5`, if there is one.
+pub fn check_md5(headers: &HeaderMap, md5: &[u8]) -> S3Result<()> {
+    let Some(expected) = headers.get("content-md5") else {
+        return Ok(());
+    };
+    let expected = BASE64_STANDARD.decode(expected).unwrap_or_default();
+    if expected.len() != md5.len() {
+        let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was changed";
+        return Err(s3_error!(InvalidDigest, "{sentence}"));
+    }
+    (expected == md5)
+        .then_some(())
+        .ok_or_else(checksum_mismatch)
 }
 
 /// The answer when a checksum differs.

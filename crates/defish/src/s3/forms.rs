@@ -41,6 +41,16 @@ pub fn check_signed(form: &[u8]) -> S3Result<()> {
     Ok(())
 }
 
+/// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
+fn check_content_type(form: &PostObjectInput) -> S3Result<()> {
+    let after_comma = form.content_type.as_ref().and_then(|it| it.split_once(','));
+    if after_comma.is_some_and(|(_, rest)| rest.contains('/')) {
+        let sentence = "the content type of the form is a list of types. Nothing was stored";
+        return Err(s3_error!(AccessDenied, "{sentence}"));
+    }
+    Ok(())
+}
+
 /// Replaces [`FILE_NAME`] in the fields that come before the file. The S3 library then judges the result by the form's policy.
 pub fn with_file_name(form: Bytes) -> Bytes {
     let (fields, file) = split_at_file(&form);
@@ -102,6 +112,7 @@ impl S3 for Node {
         let (mut put, bucket, key) = (Put::default(), &request.input.bucket, &request.input.key);
         put.path = self.authorize(&request, Role::Writer, bucket, key).await?;
         self.find(&mut put.path).await?;
+        check_content_type(&request.input)?;
         let location = location(&request, bucket, key);
         let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
         let has_condition = request.headers.keys().any(is_condition);

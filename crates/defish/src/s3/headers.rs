@@ -140,3 +140,11 @@ pub fn checksums(file: &File) -> Headers {
 pub fn whole_seconds(date: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(date / 1000)
 }
+
+/// Whether a header begins with this text, in any case of letters.
+pub fn begins_with(headers: &HeaderMap, name: &str, text: &str) -> bool {
+    let beginning = headers
+        .get(name)
+        .and_then(|it| it.as_bytes().get(..text.len()));
+    beginning.is_some_and(|it| it.eq_ignore_ascii_case(text.as_bytes()))
+}

@@ -40,7 +40,8 @@ pub fn restore_signed_headers(query: &str, headers: &mut HeaderMap) {
 /// Some clients sign headers `x-amz-...`, or `Content-MD5`, as parameters of the address. These become headers here. The request may
 /// repeat them as headers, as Rails does.
 pub fn check_presigned(request: &mut Request) -> S3Result<()> {
-    if !request.has("X-Amz-Signature") {
+    // The signature of an address is also valid in the header `Authorization`. There it would escape these checks.
+    if !request.has("X-Amz-Signature") && !request.has("X-Amz-Algorithm") {
         return Ok(());
     }
     // The library would have verified the other signature, which covers less.

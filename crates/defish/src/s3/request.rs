@@ -10,14 +10,15 @@ use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
 use futures_util::FutureExt as _;
 use http_body_util::LengthLimitError;
+use md5::{Digest as _, Md5};
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
 use super::access::{check_headers_signed, check_unambiguous};
-use super::storing::body_broke_off;
 use super::{UNRESERVED, presigned::check_presigned};
+use super::{checks::check_md5, storing::body_broke_off};
 use crate::secure::is_plain_text;
 
 /// The largest request in XML: 10,000 parts of an upload take less.
@@ -143,9 +144,10 @@ impl Request {
         })
     }
 
-    /// What the body says in XML.
+    /// What the body says in XML. It must fit `Content-MD5`, if there is one.
     pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
         let body = self.body().await?;
+        check_md5(&self.http.headers, &Md5::digest(&body))?;
         let text = str::from_utf8(&body).map_err(|error| s3_error!(MalformedXML, "{error}"))?;
         // The S3 library skips CDATA, also inside a name. A request could then delete the wrong file.
         if text.contains("<![CDATA[") {

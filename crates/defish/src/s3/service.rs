@@ -17,9 +17,10 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 
+use super::headers::{begins_with, set};
 use super::request::{BUFFER_TURNS, wait_in};
 use super::{REGION, conditions::only_condition};
-use super::{access::check_age, chunks::cut_chunks, headers::set, storing::body_broke_off};
+use super::{access::check_age, chunks::cut_chunks, storing::body_broke_off};
 use super::{forms, presigned::restore_signed_headers};
 use crate::{node::Node, page};
 
@@ -178,14 +179,6 @@ pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
 fn has_signed_body(headers: &HeaderMap) -> bool {
     let hash = headers.get("x-amz-content-sha256");
     begins_with(headers, "authorization", "AWS4-") && hash.is_some_and(|it| it.len() == 64)
-}
-
-/// Whether a header begins with this text, in any case of letters.
-fn begins_with(headers: &HeaderMap, name: &str, text: &str) -> bool {
-    let beginning = headers
-        .get(name)
-        .and_then(|it| it.as_bytes().get(..text.len()));
-    beginning.is_some_and(|it| it.eq_ignore_ascii_case(text.as_bytes()))
 }
 
 /// Rewrites an S3 error response: adds a random request id, which clients display, and corrects some errors that the S3 library
