@@ -248,7 +248,7 @@ pub struct Keeper {
     undecided: BTreeSet<u64>,
     /// A walk has ended, so all parts that the disk had at the start were seen.
     has_seen_disk: bool,
-    /// Lower ids were given before the index was restored. If the log records a higher one for this store, the copy is this cluster's.
+    /// Lower ids were given before the index was restored. A recorded copy with this id or a higher one is this cluster's.
     first_own_id: u64,
     /// Parts that have arrived, and of which the log may not say yet that they are here.
     arrived: BTreeSet<u64>,
@@ -612,7 +612,8 @@ impl Keeper {
                 // This comes before any check, which would overwrite the bytes of another cluster.
                 Some(_) if is_holder && is_full_walk && self.undecided.contains(&id) => {
                     self.jobs.push((Job::Identify(id, part), None));
-                    self.are_jobs_left = true;
+                    // The checks follow soon. A move that keeps failing must not cause a walk each minute.
+                    self.are_jobs_left |= !self.report.compared;
                 }
                 // A person may have put a good copy back, or the disk may work again.
                 Some(_) if is_holder && is_full_walk && part.damaged => {

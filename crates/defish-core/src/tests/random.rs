@@ -1,5 +1,5 @@
 //! Random worlds: clients whose gateways die at any step, entries that come late or twice, power failures, old and emptied disks, cut
-//! networks, full disks, and stores that come and go. One seed is one run, always the same:
+//! networks, full disks, stores that come and go, and recoveries into a new cluster. One seed is one run, always the same:
 //! `DEFISH_SEED=17 cargo test --release -p defish-core one_seed`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,11 +147,27 @@ impl Run {
                 let going = going.into();
                 world.order(0, Order::StoreGoes(StoreGoes { store, going }));
             }
+            11 if world.dice.per_mille(100) => self.recover(),
             11 if !self.clients.is_empty() => {
                 let client = self.world.dice.below(self.clients.len());
                 self.forget(client);
             }
             _ => {}
+        }
+    }
+
+    /// The state enters a new cluster, so all disks are foreign. Nothing that was sent to the old one arrives.
+    fn recover(&mut self) {
+        while !self.clients.is_empty() {
+            self.forget(0);
+        }
+        let world = &mut self.world;
+        world.cluster = self.time.to_string().leak().as_bytes();
+        world.late.clear();
+        for at in 0..world.nodes.len() {
+            if world.nodes[at].up {
+                world.start(at);
+            }
         }
     }
 
@@ -252,6 +268,9 @@ fn judge_disks(world: &World) -> Result<(), String> {
         let there: BTreeSet<u64> = node.disk.parts.keys().copied().collect();
         if held != there {
             return Err(format!("node {at} has {there:?}, and holds {held:?}"));
+        }
+        if node.disk.cluster != world.cluster {
+            return Err(format!("the disk of node {at} stays foreign"));
         }
     }
     let index: Index = records::get(&world.state, records::INDEX).unwrap().unwrap();
