@@ -589,9 +589,15 @@ def narrow_grants():
 
     version_4, presigner = S3SigV4Auth(key, "s3", "us-east-1"), S3SigV4QueryAuth(key, "s3", "us-east-1")
     ranged = signed(presigner, "GET", "/one/grant", {"Range": "bytes=0-1"})
-    assert status(ranged, {}) == 206
+    assert status(ranged, {"If-Range": one.head_object(Bucket="one", Key="grant")["ETag"]}) == 206
     found["If-Range"] = status(ranged, {"If-Range": '"other"'})
     found["a rare space"] = status(ranged, {"Range": "bytes=0-1\u00a0"})
+    ranged = signed(version_4, "GET", "/one/grant", {"Range": "bytes=0-1"})
+    two_lists = ranged.headers["Authorization"].replace(" ", "SignedHeaders=x ", 1)
+    found["two lists"] = status(ranged, {"If-Range": '"other"', "Authorization": two_lists})
+    long_ago = "Sat, 01 Jan 2000 00:00:00 GMT"
+    dated = signed(presigner, "GET", "/one/grant", {"If-Unmodified-Since": long_ago})
+    found["a spoilt date"] = status(dated, {"If-Unmodified-Since": long_ago + "\u00a0"})
     copy = signed(version_4, "PUT", "/one/granted", {"x-amz-copy-source": "one/grant,public"})
     found["two lines"] = status(copy, {"x-amz-copy-source": ["one/grant", "public"]})
 

@@ -86,7 +86,7 @@ pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
     if !begins_with(headers, "authorization", "AWS ") {
         return Ok(());
     }
-    // With `x-amz-date`, the signature does not cover `Date`. So that never counts then, even if `x-amz-date` cannot be read.
+    // With `x-amz-date`, the signature does not cover `Date`. So `Date` is ignored, even if `x-amz-date` cannot be read.
     let date = headers.get("x-amz-date").or(headers.get("date"));
     let date = date.and_then(|it| it.to_str().ok()).unwrap_or_default();
     // s3cmd writes the time zone as a number, and rclone as UTC.
@@ -103,38 +103,58 @@ pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
 /// These need no signature of their own. A signature in a header covers the first two anyway, and CloudFront adds the last.
 const MAY_BE_UNSIGNED: [&str; 3] = ["x-amz-content-sha256", "x-amz-date", "x-amz-cf-id"];
 
+/// In the header `Authorization`, the names of the signed headers follow this text.
+const SIGNED_HEADERS: &str = "SignedHeaders=";
+
+/// Whether the request's signature of version 4 covers the header `name`. `None`: it has no such signature.
+pub fn is_signed(request: &Request, name: &str) -> Option<bool> {
+    let names = match request.has("X-Amz-Signature") {
+        true => request.param("X-Amz-SignedHeaders"),
+        false => request
+            .header("authorization")?
+            .split_once(SIGNED_HEADERS)?
+            .1
+            .split(',')
+            .next()?,
+    };
+    Some(names.split(';').any(|it| it == name))
+}
+
 /// Refuses a header `x-amz-...` that a signature of version 4 does not cover, as S3 does. Version 2 covers them all.
 ///
 /// Whoever gets a presigned address, or signed headers, may add headers. With `x-amz-copy-source`, for example, the right to one
 /// upload would copy any file that the key can read.
 pub fn check_headers_signed(request: &Request) -> S3Result<()> {
+    // The library does not verify the first word of this header, so another list could be hidden there.
     let authorization = request.header("authorization").unwrap_or_default();
-    let signed = match authorization.split_once("SignedHeaders=") {
-        _ if request.has("X-Amz-Signature") => request.param("X-Amz-SignedHeaders"),
-        // The library does not verify the first word of the header, so a second list could be hidden there.
-        Some((_, rest)) if rest.contains("SignedHeaders=") => "",
-        Some((_, rest)) => rest.split_once(',').map_or(rest, |it| it.0),
-        None => return Ok(()),
-    };
-    let is_signed = |name: &str| signed.split(';').any(|it| it == name);
+    if authorization.matches(SIGNED_HEADERS).count() > 1 {
+        return Err(s3_error!(AccessDenied, "SignedHeaders is there twice"));
+    }
     for (name, value) in &request.http.headers {
         let name = name.as_str();
-        // `If-Range` can turn a signed range into the whole file.
-        let must_be_signed = match name {
-            "if-range" => is_signed("range"),
-            _ => name.starts_with("x-amz-") && !MAY_BE_UNSIGNED.contains(&name),
-        };
+        let must_be_signed = name.starts_with("x-amz-") && !MAY_BE_UNSIGNED.contains(&name);
         // The signature covers all parameters of the address.
         let is_same = |it: &(String, String)| it.0.eq_ignore_ascii_case(name) && *value == it.1;
-        if must_be_signed && !is_signed(name) && !request.params.iter().any(is_same) {
+        if must_be_signed
+            && is_signed(request, name) == Some(false)
+            && !request.params.iter().any(is_same)
+        {
             return Err(s3_error!(AccessDenied, "the header {name} is not signed"));
         }
     }
     Ok(())
 }
 
-/// Refuses what the library leaves out when it verifies a signature: a parameter or a content type that is there twice, and headers
-/// that are no text. Whoever has a presigned address or a form could add them.
+/// The beginnings of the headers that decide which bytes a request reads or writes.
+const DECIDING: [&str; 4] = [
+    "range",
+    "if-",
+    "x-amz-copy-source",
+    "x-amz-metadata-directive",
+];
+
+/// Refuses what the library does not notice when it verifies a signature: a parameter or a content type that is there twice, headers
+/// that are no text, and [`DECIDING`] headers in another spelling. Whoever has a presigned address or a form could send them.
 pub fn check_unambiguous(request: &Request) -> S3Result<()> {
     let (headers, params) = (&request.http.headers, &request.params);
     let names = BTreeSet::from_iter(params.iter().map(|it| &it.0));
@@ -146,15 +166,12 @@ pub fn check_unambiguous(request: &Request) -> S3Result<()> {
         let Ok(text) = str::from_utf8(value.as_bytes()) else {
             return Err(s3_error!(InvalidArgument, "{name} must be UTF-8"));
         };
-        // The library joins repeated headers with a comma, and trims all spaces of Unicode. Here that text would select other bytes.
-        let selects_bytes = name == "range" || name.as_str().starts_with("x-amz-copy-source");
+        // The library joins repeated headers with a comma, and trims all spaces of Unicode. This program does neither.
         let is_rare_space = |it: char| it.is_whitespace() && !it.is_ascii();
-        if selects_bytes
+        if DECIDING.iter().any(|it| name.as_str().starts_with(it))
             && (headers.get_all(name).iter().count() > 1 || text.contains(is_rare_space))
         {
-            let sentence = format!(
-                "{name} is there twice, or has a space that is not ASCII: percent-encode it"
-            );
+            let sentence = format!("{name} is there twice, or has a space that is not ASCII");
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
     }

@@ -4,6 +4,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use defish_core::model::{Found, Path, Question};
 use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 
+use super::access::is_signed;
 use super::checks::as_header;
 use super::conditions::Conditions;
 use super::headers::{checksums, describe, metadata_to_latin_1, reads_latin_1, set};
@@ -70,6 +71,12 @@ impl Node {
         // A client that resumes a download sends the ETag or the date that it saw first. If the file has changed, it gets all of it.
         let is_same_file = (request.http.headers.get("if-range"))
             .is_none_or(|it| it == headers["etag"] || it == headers["last-modified"]);
+        let signed = |name| is_signed(request, name) == Some(true);
+        if !is_same_file && signed("range") && !signed("if-range") {
+            let sentence =
+                "the file is not the one in If-Range, and the signature allows only a range of it";
+            return Err(s3_error!(AccessDenied, "{sentence}"));
+        }
         let range = request.header("range").filter(|_| is_same_file);
         if request.has("partNumber") && range.is_some() {
             let sentence = "name a part or a range, not both";

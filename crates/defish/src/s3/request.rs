@@ -144,7 +144,7 @@ impl Request {
         })
     }
 
-    /// What the body says in XML. It must fit `Content-MD5`, if there is one.
+    /// What the body says in XML. It must match `Content-MD5`, if there is one.
     pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
         let body = self.body().await?;
         check_md5(&self.http.headers, &Md5::digest(&body))?;
