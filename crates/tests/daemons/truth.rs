@@ -224,6 +224,8 @@ fn a_dead_voter_is_an_alarm_in_the_metrics_of_each_node() {
     };
     let wait_for = |cluster: &Cluster, node: usize, alarms: u64| {
         cluster.eventually(&format!("{alarms} alarms"), SOON, |cluster| {
+            // One slow sync is an alarm too. In an idle cluster it lasts for a minute, and later writes end it.
+            cluster.put(node, "PUT a b").ok()?;
             (metric(cluster, node, "leeky_raft_alarms")? == alarms).then_some(())
         });
     };
@@ -241,7 +243,8 @@ fn a_dead_voter_is_an_alarm_in_the_metrics_of_each_node() {
         wait_for(&cluster, node, 1);
     }
     let told = cluster.says(&["status"]);
-    assert_eq!(told.matches("[ALARM]").count(), 1, "{told}");
+    let is_about_voter = |line: &&str| line.contains("[ALARM]") && !line.contains("is slow");
+    assert_eq!(told.lines().filter(is_about_voter).count(), 1, "{told}");
 }
 
 /// A machine is replaced by one of the same name and address, with an empty disk. What `status` says is to be
