@@ -1,0 +1,96 @@
+//! What a store tells the log about itself, and about the stores that it cannot reach.
+
+use std::time::Duration;
+
+use super::{Keeper, Task};
+use crate::limits::{FULL_FOR_REPAIR, FULL_FOR_UPLOADS, has_room};
+use crate::model::Store;
+
+/// A store reports that its repairs fail when that has happened in so many full walks in a row. One failure is normal: the walk that
+/// finds a copy gone counts as failed, and the next one makes the copy anew.
+const FAILED_WALKS_TO_REPORT: u32 = 3;
+
+/// A report has the time of the repair for only one of the missing stores: the one with the lowest rank. Stores with copies come first,
+/// then empty ones, and last those that leave, because nobody waits for them.
+pub fn rank_in_report(is_leaving: bool, is_empty: bool) -> impl Ord {
+    (is_leaving, is_empty)
+}
+
+/// Whether most of the other witnesses miss a store. So two that cannot reach each other, and can be reached by the rest, are not away.
+pub fn is_away(store: u64, witnesses: &[&Store]) -> bool {
+    let others = || witnesses.iter().filter(|it| it.id != store);
+    2 * others().filter(|it| it.missing.contains(&store)).count() > others().count()
+}
+
+impl Keeper {
+    /// Returns the task to append the status report of this *store* (a node's folder of file copies) to the Raft log, or, if no report
+    /// is due, to go on with the scan of the parts. A report is due periodically, and when there is news: copies that this store has
+    /// gained (`takes`) or lost (`lacks`), a change in the stores that it cannot reach (`missing`), repairs that begin or cease to
+    /// fail, or a disk that has become too full for copies or uploads, or has room again. Gateways and other keepers choose stores by the
+    /// last report.
+    ///
+    /// A report is also due if the last one got no answer (`is_report_in_doubt`). That old report could still be committed later, and
+    /// claim a copy that this store has deleted meanwhile. A committed report with a higher sequence number (`turn`) makes the log
+    /// refuse the old one, so the scan waits for that.
+    pub(super) fn report_if_due(&mut self, now: Duration) -> Task {
+        let missing: Vec<u64> = self.missing.keys().copied().collect();
+        // For status displays: the time until the copies of the first unreachable store are replaced.
+        let repairs = self.around.stores.iter().filter_map(|it| {
+            let begins = self.repair_begins(*self.missing.get(&it.id)?);
+            let rank = rank_in_report(it.leaving, self.holds_nothing(it.id));
+            Some((rank, begins))
+        });
+        let first_repair = repairs.min().map_or(now, |(_, begins)| begins);
+        let repair_in = first_repair.saturating_sub(now);
+        let disk = self.disk_to_report();
+        let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
+        let report = &mut self.report;
+        let room =
+            |(bytes, free)| [FULL_FOR_REPAIR, FULL_FOR_UPLOADS].map(|it| has_room(bytes, free, it));
+        let has_news = !report.takes.is_empty()
+            || !report.lacks.is_empty()
+            || (&report.missing, report.failing) != (&missing, failing)
+            || room((report.bytes, report.free)) != room(disk);
+        let must_repeat = self.is_report_in_doubt && !test_removes_rule!(ReportsInOrder);
+        if !must_repeat && !has_news && now < self.next_report {
+            return self.ask_for_page(now);
+        }
+        (report.missing, report.failing) = (missing, failing);
+        report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
+        (report.bytes, report.free) = disk;
+        report.turn += 1;
+        self.is_report_in_doubt = true;
+        Task::Send(report.clone())
+    }
+
+    /// The size of this disk, and how much of it counts as free.
+    ///
+    /// A repair that runs out of room stops just below [`FULL_FOR_REPAIR`], where the next part does not fit. If that part fits on no
+    /// other store either, this disk counts as filled up to the limit, so that `defish status` warns. Uploads still go to it.
+    pub(super) fn disk_to_report(&self) -> (u64, u64) {
+        let (bytes, free) = self.around.disk;
+        let fits_nowhere = self.shortage.fits_nowhere || self.last_shortage.fits_nowhere;
+        match fits_nowhere && !self.has_room(self.room_wanted()) {
+            true => (bytes, free.min(bytes / 100 * (100 - FULL_FOR_REPAIR))),
+            false => (bytes, free),
+        }
+    }
+
+    pub(super) fn note_missing_stores(&mut self, now: Duration) {
+        let ids = self.around.stores.iter().map(|store| store.id);
+        let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
+        self.missing = ids.filter(|id| !self.can_reach(*id)).map(since).collect();
+    }
+
+    /// When the copies of a store that has been missing since this time are made anew: later, if others vanished with it. Empty stores
+    /// do not count among those: they may have left, or have been replaced long ago.
+    pub(super) fn repair_begins(&self, since: Duration) -> Duration {
+        let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
+        let holders = self.missing.keys().filter(|id| !self.holds_nothing(**id));
+        let vanished = holders.map(|id| &self.missing[id]);
+        match vanished.filter(is_near).count() {
+            0 | 1 => since + self.pace.gone,
+            _ => since + self.pace.gone_together,
+        }
+    }
+}
