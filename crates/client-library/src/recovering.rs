@@ -420,6 +420,15 @@ impl Survivors {
             text += "  Beware: this log is of a node that had left the cluster, and lacks all later writes. Old nodes that start may not \
                      ask it, and would then take writes as the old cluster. Before you start one, name this node in its `Introducers`\n";
         }
+        // Nobody can ask the program of a stopped node whether it takes snapshots.
+        if self
+            .stopped
+            .as_ref()
+            .is_some_and(|it| it.snapshot_index == 0)
+        {
+            text += "  This node has no snapshot yet. If its program cannot write snapshots, change the program first. Otherwise the \
+                     new cluster waits for ever, and you cannot withdraw this recovery\n";
+        }
         // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
             let _ = writeln!(text, "  Beware: {lost}");

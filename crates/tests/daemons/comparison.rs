@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_core::ClusterId;
 use state_machine_sdk::{Entry, Outcome, StateMachine};
 use wire::raft::ErrorKind;
 
@@ -539,6 +540,27 @@ fn no_recovery_begins_with_a_wrong_state_unnoticed() {
     assert!(said.contains("Beware: its state"), "{said}");
 }
 
+#[test]
+fn a_recovery_with_a_program_without_snapshots_leaves_no_promise() {
+    let mut three = Three::start();
+    let cluster = &mut three.cluster;
+    let last = cluster.put(1, "abc").unwrap().index;
+    cluster.wait_for_applied(&[1], last, SOON);
+    cluster.kill(2);
+    cluster.kill(3);
+    let endpoint = cluster.address(1).to_string();
+    cluster.eventually("it refuses", SOON, |cluster| {
+        let output = cluster.raft_client(&["--endpoints", &endpoint, "recover", "--yes"]);
+        let said = String::from_utf8(output.stderr).unwrap();
+        said.contains("cannot write snapshots").then_some(())
+    });
+    assert!(!cluster.status(1).unwrap().takes_no_part);
+    cluster.kill(1);
+    let output = cluster.raft_client(&["recover", "--data", cluster.data(1).to_str().unwrap()]);
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(said.contains("change the program first"), "{said}");
+}
+
 /// Lets one node go astray. Then the two others stop, so it becomes the only voter. Returns that node.
 fn leave_a_wrong_state_alone(three: &mut Three) -> usize {
     let leader = leader_of(&three.cluster);
@@ -620,6 +642,36 @@ fn a_tie_with_the_only_learner_does_not_end_the_quarantine_of_the_only_voter() {
         .eventually("the right state serves", COMPARED, |cluster| {
             cluster.query(right, "total", false).ok()
         });
+    assert_eq!(read.data, "3");
+}
+
+#[test]
+fn an_only_voter_gets_the_state_of_a_learner_though_nobody_writes() {
+    let mut cluster = Cluster::new(2);
+    let _machines = [1, 2].map(|number| {
+        let drifts = Arc::<AtomicUsize>::default();
+        Machine::start(&cluster, number, move || {
+            let drifts = drifts.clone();
+            Silent::new(Drifting { total: 0, drifts })
+        })
+    });
+    for number in cluster.numbers() {
+        cluster.start_process(number, Process::Member);
+        cluster.start_process(number, Process::Raft);
+    }
+    let voter = cluster.wait_for_voters(1, SOON);
+    let last = cluster.put(voter, "abc").unwrap().index;
+    cluster.wait_for_applied(&[1, 2], last, SOON);
+    let status = cluster.status(voter).unwrap();
+    cluster.kill_process(voter, Process::Raft);
+    // The mark also covers the entry that the node appends when it leads again.
+    let id = ClusterId(wire::id_from_bytes("cluster_id", &status.cluster_id).unwrap());
+    let mark = format!("{id} {}", status.last_index + 1);
+    std::fs::write(cluster.data(voter).join("raft/astray"), mark).unwrap();
+    cluster.start_process(voter, Process::Raft);
+    let read = cluster.eventually("it serves", COMPARED, |cluster| {
+        cluster.query(voter, "total", false).ok()
+    });
     assert_eq!(read.data, "3");
 }
 

@@ -330,6 +330,9 @@ async fn execute_step(
         (RecoverStep::Promise, None) => {
             // If a majority still follows a leader, there is nothing to recover.
             refuse_if_led(shared).await?;
+            if asked.source == shared.id {
+                refuse_without_snapshots(shared)?;
+            }
             store(shared, Some(asked)).await?;
             let told = shared.tell_core(Input::StandAside(true)).await;
             told.ok_or_else(stopping_after_step)?;
@@ -418,6 +421,17 @@ async fn refuse_if_led(shared: &DaemonState) -> Result<(), CallError> {
         let sentence =
             "this node follows a leader, and a majority does: there is nothing to recover";
         return Err((ErrorKind::NoRecovery, sentence.to_owned()));
+    }
+    Ok(())
+}
+
+/// A new cluster begins with a snapshot. If the state machine is not connected now, [`begin`] checks this.
+fn refuse_without_snapshots(shared: &DaemonState) -> Result<(), CallError> {
+    let machine = shared.machine.borrow();
+    if machine.queries.is_some() && !machine.takes_snapshots {
+        let sentence = "the state machine beside this node cannot write snapshots, so no cluster was begun. Add snapshots to the \
+                        program, start it, and recover again";
+        return Err((ErrorKind::Unsupported, sentence.to_owned()));
     }
     Ok(())
 }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use raft_core::{ClusterId, Configuration, Index, NodeId};
 
+use crate::limits::END_PATIENCE;
 use crate::say;
 use crate::shared::DaemonState;
 use crate::state_machine::marker::Marker;
+use crate::state_machine::sessions;
 
 /// Name of the alarm while this node's state is wrong.
 const ALARM: &str = "state-astray";
@@ -68,6 +70,14 @@ pub fn end(shared: &DaemonState, index: Index) {
             "the state machine goes the way of the others again, as of entry {index}"
         );
         shared.alarm(ALARM, None);
+    }
+}
+
+/// A node with a wrong state needs a snapshot as of the entry `at_least`, which may be beyond all committed entries. Perhaps no client
+/// writes that entry. So the leader appends a no-op: an entry that expires session 0, which does not exist.
+pub fn append_if_awaited(shared: &DaemonState, at_least: Index) {
+    if at_least == shared.core().commit + 1 && shared.leads() {
+        sessions::end(vec![(0, 0)], shared, END_PATIENCE);
     }
 }
 

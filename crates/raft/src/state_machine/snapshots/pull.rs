@@ -32,6 +32,8 @@ impl Snapshots {
 
     /// Fetches a snapshot as of `at_least` or later from any node that has one. `first` is asked before the others.
     pub fn pull_another(&self, at_least: Index, first: Option<NodeId>) {
+        // The only voter cannot hand over, so no other leader would do this for it.
+        quarantine::append_if_awaited(&self.shared, at_least);
         let voters = quarantine::judges(&self.shared).all_voters().into_iter();
         let mut voters: Vec<NodeId> = voters.filter(|node| *node != self.shared.id).collect();
         voters.sort_by_key(|node| Some(*node) == first); // The last one is asked first.

@@ -12,11 +12,11 @@ use wire::task::spawn_blocking;
 
 use super::Snapshots;
 use crate::limits::{
-    END_PATIENCE, MAX_SNAPSHOT_STREAMS, SNAPSHOT_PART_BYTES, SNAPSHOT_PART_DEADLINE,
-    SNAPSHOT_PARTS, SNAPSHOT_SERVED,
+    MAX_SNAPSHOT_STREAMS, SNAPSHOT_PART_BYTES, SNAPSHOT_PART_DEADLINE, SNAPSHOT_PARTS,
+    SNAPSHOT_SERVED,
 };
 use crate::locked;
-use crate::state_machine::sessions;
+use crate::state_machine::quarantine;
 
 impl Snapshots {
     /// Describes the snapshot that a peer can download: the one at `position` if it is still readable, or else the newest. Returns
@@ -50,11 +50,8 @@ impl Snapshots {
         if covered < at_least && at_least <= committed {
             // Have a new snapshot taken.
             self.want(at_least);
-        } else if at_least == committed + 1 && self.shared.leads() {
-            // A peer with a wrong state needs a snapshot beyond all committed entries (rule: deviating state). So the leader appends a
-            // no-op: an entry that expires session 0, which does not exist.
-            sessions::end(vec![(0, 0)], &self.shared, END_PATIENCE);
         }
+        quarantine::append_if_awaited(&self.shared, at_least);
     }
 
     /// Serves a peer's download of the snapshot at `position`. Starts a thread that reads the file from the byte `offset` on, and
