@@ -521,7 +521,8 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
         return Vec::new();
     };
     let mut troubles = Vec::new();
-    let (disk_ms, log_bytes_max) = (answer.disk_ms, answer.max_log_bytes);
+    let disk_ms = answer.disk_usual_ms.unwrap_or(answer.disk_ms);
+    let log_bytes_max = answer.max_log_bytes;
     if disk_ms >= DISK_SLOW_MS {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
         troubles.push(rated(State::Look, what, "look what else uses that disk"));
@@ -966,6 +967,12 @@ mod tests {
                 |all| all[2].disk_ms = 700,
                 State::Look,
                 &["disk of n3 is slow: a write takes 700 ms"],
+            ),
+            (
+                3,
+                |all| (all[2].disk_ms, all[2].disk_usual_ms) = (700, Some(2)),
+                State::Ok,
+                &["3 of 3 voters live"],
             ),
             (
                 3,

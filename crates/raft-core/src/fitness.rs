@@ -167,6 +167,13 @@ impl Raft {
         self.program.behind_for(self.now)
     }
 
+    /// How long a sync takes on this node's disk, if a single slow one is ignored after it has ended.
+    pub fn usual_sync(&self) -> Duration {
+        let ([last, before], usual_bytes) = (self.disk.syncs, self.options.max_batch_bytes);
+        let under_way = self.disk.syncing_for(self.now, usual_bytes);
+        last.min(before).max(under_way.unwrap_or_default())
+    }
+
     /// How long the last two syncs of this node's disk took, the shorter first. A sync that is not over yet
     /// counts as soon as it is slow.
     fn syncs(&self) -> (Duration, Duration) {

@@ -224,8 +224,6 @@ fn a_dead_voter_is_an_alarm_in_the_metrics_of_each_node() {
     };
     let wait_for = |cluster: &Cluster, node: usize, alarms: u64| {
         cluster.eventually(&format!("{alarms} alarms"), SOON, |cluster| {
-            // One slow sync is an alarm too. In an idle cluster it lasts for a minute, and later writes end it.
-            cluster.put(node, "PUT a b").ok()?;
             (metric(cluster, node, "leeky_raft_alarms")? == alarms).then_some(())
         });
     };
@@ -242,9 +240,9 @@ fn a_dead_voter_is_an_alarm_in_the_metrics_of_each_node() {
     for node in cluster.numbers().filter(|node| *node != dead) {
         wait_for(&cluster, node, 1);
     }
-    let told = cluster.says(&["status"]);
-    let is_about_voter = |line: &&str| line.contains("[ALARM]") && !line.contains("is slow");
-    assert_eq!(told.lines().filter(is_about_voter).count(), 1, "{told}");
+    cluster.eventually("status has one alarm", SOON, |cluster| {
+        (cluster.says(&["status"]).matches("[ALARM]").count() == 1).then_some(())
+    });
 }
 
 /// A machine is replaced by one of the same name and address, with an empty disk. What `status` says is to be

@@ -79,6 +79,7 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         log_bytes: core.log_bytes,
         max_log_bytes: shared.config.max_log_bytes,
         disk_ms: millis_u32(fsync_time.unwrap_or_default()),
+        disk_usual_ms: inspection.as_ref().map(|it| millis_u32(it.usual_sync)),
         // These two are about a recovery: the replacement of a cluster that has lost its majority by a new one.
         recovered: recovery::what_was_done(shared).unwrap_or_default(),
         takes_no_part: recovery::stands_aside(shared),

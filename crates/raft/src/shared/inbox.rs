@@ -152,6 +152,8 @@ pub struct Inspection {
     pub log_time_ms: Option<u64>,
     /// This node's own fitness, as it reports it to the leader.
     pub health: Health,
+    /// [`Raft::usual_sync`].
+    pub usual_sync: Duration,
     /// [`Raft::program_lag`].
     pub program_lag: Duration,
     /// [`Raft::date_ms`].
@@ -201,6 +203,7 @@ impl DaemonState {
             now,
             log_time_ms: raft.log_time_ms(),
             health: raft.health(),
+            usual_sync: raft.usual_sync(),
             program_lag: raft.program_lag(),
             date_ms: raft.date_ms(),
             clocks_ms: clocks_ms(raft),

@@ -263,6 +263,20 @@ fn for_its_disk_a_leader_hands_over_to_a_much_faster_one() {
     );
 }
 
+/// `raft-client status` warns of a slow disk by this time.
+#[test]
+fn one_slow_sync_that_has_ended_is_not_the_usual_time() {
+    let (mut one, reports) = (leader(), [well(0); 2]);
+    let usual = [700, 1, 700, 600].map(|sync| {
+        slow_disk(&mut one, sync, 1, reports);
+        one.raft.usual_sync().as_millis()
+    });
+    assert_eq!(usual, [0, 1, 1, 600]);
+    one.step(put(1, "x"));
+    watch(&mut one, milliseconds(650), Some(0), false, reports);
+    assert_eq!(one.raft.usual_sync(), milliseconds(650), "it hangs");
+}
+
 /// Rule: fit successor. A leader whose disk is full hands over to one with room.
 #[test]
 fn for_room_a_leader_hands_over_to_one_that_has_some() {
