@@ -11,6 +11,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use wire::raft::{ErrorKind, NodeReference, NodeStatus, StatusReply};
+use wire::tls::SPEAKS_PLAIN_TEXT;
 
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable, until};
@@ -24,8 +25,8 @@ use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
 use crate::names::{address_of, display_name, is_called};
 use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::verdict::{
-    CONTACT_NOW_MS, ClusterHealth, Seen, best_view, is_in_doubt, judge, lagging_voters, leads,
-    nodes_in,
+    CONTACT_NOW_MS, ClusterHealth, Seen, State, Trouble, best_view, is_in_doubt, judge,
+    lagging_voters, leads, nodes_in,
 };
 
 /// How long to wait until all nodes support keys that expire. A new leader waits for about so long for members that are away.
@@ -721,7 +722,20 @@ fn summary(found: &Answers) -> Survey {
         refused: found.refused(),
         idle: found.idle.clone(),
     };
-    let verdict = judge(&answers, &seen_by_client);
+    let mut verdict = judge(&answers, &seen_by_client);
+    // A new node that waits for its certificate cannot answer over TLS, and no other node knows of it yet.
+    let known: BTreeSet<_> = nodes_in(answers.iter().copied())
+        .filter_map(address_of)
+        .collect();
+    for (address, failure) in &found.unanswered {
+        if !known.contains(address) && failure.reason().contains(SPEAKS_PLAIN_TEXT) {
+            verdict.state = verdict.state.max(State::Look);
+            verdict.troubles.push(Trouble {
+                what: format!("the node at {address} has no certificate"),
+                advice: "read its log. If it is new, it needs a valid LEEKY_JOIN_TOKEN".to_owned(),
+            });
+        }
+    }
     let in_cluster = found.all().find(|it| !it.cluster_id.is_empty());
     // If the cluster was created by a disaster recovery, a node has a note about that.
     let recovered = found.all().find(|it| !it.recovered.is_empty());
@@ -897,6 +911,39 @@ fn estimate_role_and_indexes(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_that_waits_for_its_certificate_is_a_reason_to_look() {
+        let at = |host| SocketAddr::from(([10, 0, 0, host], 6004));
+        let node = Some(NodeReference {
+            node_id: vec![1; 16].into(),
+            name: "n1".to_owned(),
+            address: at(1).to_string(),
+        });
+        let answer = StatusReply {
+            cluster_id: vec![9; 16].into(),
+            node: node.clone(),
+            leader: node.clone(),
+            nodes: vec![NodeStatus {
+                node,
+                standing: "voter".to_owned(),
+                ..NodeStatus::default()
+            }],
+            ..StatusReply::default()
+        };
+        for (reason, state) in [
+            (SPEAKS_PLAIN_TEXT, State::Look),
+            ("no credential", State::Ok),
+        ] {
+            let failure = CallFailure::of_kind(ErrorKind::Denied, reason.to_owned());
+            let found = Answers {
+                answers: vec![(at(1), answer.clone())],
+                unanswered: [(at(2), failure)].into(),
+                ..Answers::default()
+            };
+            assert_eq!(summary(&found).verdict.state, state, "{reason}");
+        }
+    }
 
     #[test]
     fn a_node_that_answers_at_the_address_of_a_dead_one_is_not_silent() {

@@ -638,11 +638,15 @@ where
     .await
 }
 
+/// These words are in the error of [`Credential::connect`] if the other end does not speak TLS.
+pub const SPEAKS_PLAIN_TEXT: &str = "it speaks plain text";
+
 /// Why there is no TLS on a connection: the other end does not speak it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it speaks plain text: its cluster is not secure, it has no certificate yet, secure/authority.pem is missing in its data \
-     directory, or its program is too old"
+    "{}: its cluster is not secure, it has no certificate yet, secure/authority.pem is missing in its data \
+     directory, or its program is too old",
+    SPEAKS_PLAIN_TEXT
 )]
 struct PlainText;
 

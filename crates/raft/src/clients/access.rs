@@ -231,7 +231,8 @@ fn check_outsider_call(path: &str) -> Result<(), Status> {
         | (certificates_server::SERVICE_NAME, _) => Ok(()),
         _ => Err(bare_status(
             ErrorKind::NotLeader,
-            "the node that asks is no member of this cluster: it was removed, or not taken in yet. Nothing was done",
+            "the node that asks is no member of this cluster: it was removed, or not taken in yet. Nothing was done. If \
+             --credentials names the data directory of that node, use the data directory of a member, or a credential file",
         )),
     }
 }
@@ -371,7 +372,11 @@ mod tests {
             "/leeky.raft.v1.Raft/Tokens",
             "/",
         ] {
-            assert!(check_outsider_call(path).is_err(), "{path}");
+            let refused = check_outsider_call(path);
+            assert!(
+                refused.is_err_and(|it| it.message().contains("--credentials")),
+                "{path}"
+            );
         }
     }
 
