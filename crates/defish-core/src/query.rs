@@ -113,7 +113,9 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
     };
     let key_of = |name: &str| records::in_bucket(kind, created, name);
     let (prefix, name_begins) = (key_of(&list.prefix), key_of("").len());
-    let most = RECORDS.min(list.most as usize);
+    // No name has a zero byte. In a prefix, it would match the one that follows the name of an upload.
+    let is_possible = !list.prefix.contains('\0');
+    let most = RECORDS.min(if is_possible { list.most as usize } else { 0 });
     let (mut page, mut from) = (Listing::default(), page_start(list, key_of));
     let (mut skipped, mut skipped_in_folders) = (0, 0);
     while most > 0

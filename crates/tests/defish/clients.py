@@ -8,6 +8,7 @@ import concurrent.futures
 import functools
 import hashlib
 import http.client
+import json
 import os
 import sys
 import urllib.error
@@ -263,6 +264,8 @@ def races():
         renew = functools.partial(write, IfMatch=one.put_object(**lease, Body=b"old")["ETag"])
         seen = (*at_once(renew, deletes[turn % 2]), send("HEAD", "/one/lease"))
         assert seen in [("ok", "ok", 404), ("NoSuchKey", "ok", 404), ("ok", "OperationAborted", 200)], seen
+        release = {**lease, "IfMatch": one.put_object(**lease, Body=b"old")["ETag"]}
+        assert at_once(*(functools.partial(it.delete_object, **release) for it in (one, other))) == ("ok", "ok")
         one.put_object(**lease, Body=b"old")
         assert at_once(write, deletes[turn % 2]) == ("ok", "ok")
         one.put_object(**lease, Body=b"old")
@@ -489,6 +492,7 @@ def refusals():
     # As from a script whose variable is not set.
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="")
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="one/copy", CopySourceIfMatch="")
+    assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-range": "bytes=0-0"}) == 400
     assert send("DELETE", "/bare?uploadId=5") == 501
     assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
     # The Python library of MinIO writes each character beyond ASCII as a reference.
@@ -543,6 +547,13 @@ def forms():
     # The policy judges the name that the file gets.
     assert post_form("forms/cat", changed={"key": "forms/${filename}"}, file_name="dog") == 403
     assert post_form("forms/cat", changed={"bucket": "bare"}) == 403
+    assert post_form("form", changed={"bucket": "one"}) == 204
+    # Without a bucket in its policy, a form would work in every bucket of the key.
+    sign = HmacV1Auth(boto3.Session().get_credentials()).sign_string
+    for name, conditions, status in (("form", [{"bucket": "one"}], 204), ("forms/cat", [], 403)):
+        policy = {"expiration": "2100-01-01T00:00:00Z", "conditions": [{"key": name}, *conditions]}
+        policy = base64.b64encode(json.dumps(policy).encode()).decode()
+        assert post_form(name, changed={"policy": policy, "signature": sign(policy)}) == status, conditions
     assert post_form("forms/cat", changed={"signature": None, "x-amz-signature": None}) == 400
     assert one.list_objects_v2(Bucket="one", Prefix="forms/")["KeyCount"] == 0
 

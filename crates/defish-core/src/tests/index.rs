@@ -273,6 +273,10 @@ fn uploads_are_listed_until_they_are_files() {
         (vec![uploads[1].upload], folder())
     );
     assert_eq!(ids("a", 0), (vec![], folder()));
+    let mut question = list("a\0", "", "", 9);
+    question.uploads = true;
+    let page = world.ask(Question::List(question));
+    assert_eq!(page, Reply::Listing(Listing::default()));
 }
 
 #[test]

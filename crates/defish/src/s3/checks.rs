@@ -47,6 +47,14 @@ impl Checks {
         checks
     }
 
+    /// Checks only the header `Content-MD5`.
+    pub fn of_md5(headers: HeaderMap) -> Checks {
+        Checks {
+            headers,
+            ..Checks::default()
+        }
+    }
+
     /// Computes a checksum of this kind that nobody has promised. For an unknown kind, it computes none.
     pub fn computing(name: &str) -> Checks {
         Checks::of_kinds(|it| name.eq_ignore_ascii_case(it))
@@ -93,7 +101,7 @@ impl Checks {
 }
 
 /// Compares the `md5` of a body with the header `Content-MD5`, if there is one.
-pub fn check_md5(headers: &HeaderMap, md5: &[u8]) -> S3Result<()> {
+fn check_md5(headers: &HeaderMap, md5: &[u8]) -> S3Result<()> {
     let Some(expected) = headers.get("content-md5") else {
         return Ok(());
     };

@@ -50,18 +50,14 @@ impl Node {
     pub async fn delete_many(&self, request: &mut Request, bucket: Path) -> Response {
         // A name that was damaged on its way may be that of another file.
         let http = &request.http;
-        let mut checks = Checks::new(http.headers.clone(), http.trailing_headers.clone());
-        checks.add(&request.body().await?);
-        checks.finish()?;
-        let wanted: dto::Delete = request.xml().await?;
+        let checks = Checks::new(http.headers.clone(), http.trailing_headers.clone());
+        let wanted: dto::Delete = request.xml(checks).await?;
         if wanted.objects.len() > RECORDS {
             let sentence = format!("one request deletes at most {RECORDS} files");
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
-        let names = wanted.objects.iter().map(|it| &it.key);
-        let lookups = Vec::from_iter(names.map(|it| self.index.find(&bucket.bucket, it)));
-        let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
-        let found: Vec<_> = lookups.map_ok(|it| it.file).try_collect().await?;
+        let names = wanted.objects.iter().map(|it| &*it.key).collect();
+        let found = self.find_all(&bucket.bucket, names).await?;
         let failed = self.delete(bucket, &wanted.objects, &found).await?;
         Xml::response("DeleteResult", |xml| {
             for (position, file) in wanted.objects.iter().enumerate() {
@@ -80,6 +76,12 @@ impl Node {
                 });
             }
         })
+    }
+
+    async fn find_all(&self, bucket: &str, names: Vec<&str>) -> S3Result<Vec<Option<File>>> {
+        let lookups = Vec::from_iter(names.into_iter().map(|it| self.index.find(bucket, it)));
+        let lookups = stream::iter(lookups).buffered(PARALLEL_LOOKUPS);
+        Ok(lookups.map_ok(|it| it.file).try_collect().await?)
     }
 
     /// Deletes the files `wanted` of a bucket; each may have a condition on its ETag, date or size. `found` has the lookup of each. One
@@ -111,6 +113,7 @@ impl Node {
             });
         }
         // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
+        let bucket_name = bucket.bucket.clone();
         let order = Order::Delete(Delete { bucket, files });
         let deleted: Deleted = self.index.append_once(order).await?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.
@@ -124,6 +127,11 @@ impl Node {
                 errors.insert(position, precondition_failed());
             }
         }
+        // Look again: another request may have deleted the file first. Then this one succeeds, as it would have done a moment later.
+        let names = errors.keys().map(|it| &*wanted[*it].key).collect();
+        let files = self.find_all(&bucket_name, names).await;
+        let mut files = files.unwrap_or_default().into_iter();
+        errors.retain(|_, _| files.next() != Some(None));
         Ok(errors)
     }
 }

@@ -5,7 +5,7 @@ use defish_core::model::{Found, Path, Question};
 use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 
 use super::access::is_signed;
-use super::checks::as_header;
+use super::checks::{CHECKSUM_TYPE, as_header};
 use super::conditions::Conditions;
 use super::headers::{checksums, describe, metadata_to_latin_1, reads_latin_1, set};
 use super::request::{Request, Response};
@@ -94,6 +94,7 @@ impl Node {
                 set(headers, "x-amz-mp-parts-count", parts_count.to_string());
                 // The checksum of the part replaces that of the whole file.
                 let record = self.index.parts(vec![id]).await?.remove(&id);
+                checksum_headers.retain(|name, _| name == CHECKSUM_TYPE);
                 checksum_headers.extend(record.and_then(|it| as_header(&it.checksum)));
             }
         } else if let Ok(range) = dto::Range::parse(range.unwrap_or_default()) {

@@ -30,15 +30,28 @@ fn split_at_file(form: &[u8]) -> (&str, &[u8]) {
     (str::from_utf8(fields).unwrap_or_default(), file)
 }
 
-/// Refuses a form that has a policy and no signature. The S3 library would only say that strangers may not upload.
-pub fn check_signed(form: &[u8]) -> S3Result<()> {
-    let names = split_at_file(form).0.to_ascii_lowercase();
+/// Makes a form ready for the S3 library, which then judges it by its policy. `bucket` is the one in the address.
+pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
+    // The library allows one empty line before the first boundary.
+    let (fields, file) = split_at_file(form.strip_prefix(b"\r\n").unwrap_or(&form));
+    let names = fields.to_ascii_lowercase();
+    // The library would only say that strangers may not upload.
     if names.contains("; name=\"policy\"") && !names.contains("signature\"") {
         let sentence =
             "the form has a policy, but no signature before its file. Nothing was stored";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    Ok(())
+    // A policy must name every field. So with this field it must name the bucket, as in S3, and is no good for the key's other buckets.
+    let (boundary, _) = fields.split_once("\r\n").ok_or_else(|| {
+        let sentence =
+            "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
+        s3_error!(MalformedPOSTRequest, "{sentence}")
+    })?;
+    let head = format!("{boundary}\r\nContent-Disposition: form-data; name=\"bucket\"\r\n\r\n");
+    let name = file_name(file).unwrap_or(FILE_NAME);
+    let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
+    let fields = format!("{head}{bucket}\r\n{fields}");
+    Ok([fields.as_bytes(), file].concat().into())
 }
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
@@ -51,20 +64,13 @@ fn check_content_type(form: &PostObjectInput) -> S3Result<()> {
     Ok(())
 }
 
-/// Replaces [`FILE_NAME`] in the fields that come before the file. The S3 library then judges the result by the form's policy.
-pub fn with_file_name(form: Bytes) -> Bytes {
-    let (fields, file) = split_at_file(&form);
+/// The name that the file has in the browser, if it is usable. `file` is the second half of [`split_at_file`].
+fn file_name(file: &[u8]) -> Option<&str> {
+    let rest = file.strip_prefix(b"; filename=\"")?;
+    let path = str::from_utf8(rest.split(|byte| *byte == b'"').next()?).ok()?;
     // Some browsers send the whole path.
-    let rest = file.strip_prefix(b"; filename=\"");
-    let path = rest.and_then(|it| it.split(|byte| *byte == b'"').next());
-    let name = path.and_then(|it| str::from_utf8(it).ok()?.rsplit(['/', '\\']).next());
-    match name.filter(|it| (1..=KEY_BYTES).contains(&it.len())) {
-        Some(name) if fields.contains(FILE_NAME) => {
-            let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
-            [fields.as_bytes(), file].concat().into()
-        }
-        _ => form,
-    }
+    let name = path.rsplit(['/', '\\']).next();
+    name.filter(|it| (1..=KEY_BYTES).contains(&it.len()))
 }
 
 /// An extension of the request, in which `post_object` reports the file that it has stored.
@@ -117,7 +123,7 @@ impl S3 for Node {
         let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
         let has_condition = request.headers.keys().any(is_condition);
         let (form, mut headers) = (request.input, HeaderMap::new());
-        // `with_file_name` has found nothing to put in its place. All such uploads would overwrite one file.
+        // `prepare` has found nothing to put in its place. All such uploads would overwrite one file.
         if form.key.contains(FILE_NAME) {
             let sentence =
                 "the file of the form has no usable name for ${filename}. Nothing was stored";

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use defish_core::limits::{INLINE_BYTES, TRANSFERS};
 use futures_util::FutureExt as _;
 use http_body_util::LengthLimitError;
-use md5::{Digest as _, Md5};
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
@@ -18,7 +17,7 @@ use wire::listen::{Call, Transfers};
 
 use super::access::{check_headers_signed, check_unambiguous};
 use super::{UNRESERVED, presigned::check_presigned};
-use super::{checks::check_md5, storing::body_broke_off};
+use super::{checks::Checks, storing::body_broke_off};
 use crate::secure::is_plain_text;
 
 /// The largest request in XML: 10,000 parts of an upload take less.
@@ -131,7 +130,7 @@ impl Request {
         list().await
     }
 
-    /// The whole body, for all requests but those that bring a file. It can be read more than once.
+    /// The whole body, for all requests but those that bring a file.
     pub async fn body(&mut self) -> S3Result<Bytes> {
         let size = self.http.input.size_hint().upper().unwrap_or(u64::MAX);
         if size > SMALL_XML_BYTES {
@@ -144,10 +143,11 @@ impl Request {
         })
     }
 
-    /// What the body says in XML. It must match `Content-MD5`, if there is one.
-    pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self) -> S3Result<T> {
+    /// What the body says in XML. It must pass the `checks`.
+    pub async fn xml<T: for<'xml> Deserialize<'xml>>(&mut self, mut checks: Checks) -> S3Result<T> {
         let body = self.body().await?;
-        check_md5(&self.http.headers, &Md5::digest(&body))?;
+        checks.add(&body);
+        checks.finish()?;
         let text = str::from_utf8(&body).map_err(|error| s3_error!(MalformedXML, "{error}"))?;
         // The S3 library skips CDATA, also inside a name. A request could then delete the wrong file.
         if text.contains("<![CDATA[") {

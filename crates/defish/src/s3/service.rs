@@ -18,7 +18,7 @@ use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 
 use super::headers::{begins_with, set};
-use super::request::{BUFFER_TURNS, wait_in};
+use super::request::{BUFFER_TURNS, split_path, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, storing::body_broke_off};
 use super::{forms, presigned::restore_signed_headers};
@@ -120,10 +120,10 @@ impl Service {
         let form = read_whole(&head, form, BUFFERED_BYTES_MAX + FORM_FIELDS_BYTES_MAX).await?;
         let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
         let form = form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?;
-        forms::check_signed(&form)?;
+        let form = forms::prepare(form, &split_path(head.uri.path()).0)?;
         let outcome = forms::FormOutcome::default();
         head.extensions.insert(outcome.clone());
-        let request = Request::from_parts(head, forms::with_file_name(form).into());
+        let request = Request::from_parts(head, form.into());
         let response = self.call_library(request).await;
         // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
         // error about an empty or invalid redirect, which S3 ignores.

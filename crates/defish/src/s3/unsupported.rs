@@ -71,6 +71,10 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         let sentence = "a PUT must bring the whole file, and this Content-Range names a part of it. Nothing was changed";
         return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
+    if request.header("x-amz-copy-source-range").is_some() && !request.has("uploadId") {
+        let sentence = "only a part of an upload can be copied from a range. Nothing was changed";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
+    }
     if !method.is_safe() {
         refuse_empty_headers(request)?;
     }

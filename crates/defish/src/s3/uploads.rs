@@ -11,7 +11,7 @@ use s3s::dto::{CompletedMultipartUpload, CompletedPart, ETag};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::checks::{
-    CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, as_header, checksum_mismatch, combined,
+    CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined,
 };
 use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
@@ -75,7 +75,9 @@ impl Node {
     /// file index checks that list against the uploaded parts when it applies the command.
     pub async fn complete(&self, request: &mut Request, path: Path) -> Response {
         let of = upload_of(request, path)?;
-        let list: CompletedMultipartUpload = request.xml().await?;
+        // The other checksums in the headers are those of the file.
+        let checks = Checks::of_md5(request.http.headers.clone());
+        let list: CompletedMultipartUpload = request.xml(checks).await?;
         let mut listed = list.parts.unwrap_or_default();
         // Who has sent a part twice may name both: the later one counts.
         listed.reverse();
