@@ -177,6 +177,8 @@ messages! {
         heard: u64 = [uint64, tag = "15"],
         /// Its repairs fail again and again. Always false before version 1004.
         failing: bool = [bool, tag = "16"],
+        /// Its folder `aside` is not empty. Always false before version 1009.
+        has_aside: bool = [bool, tag = "17"],
     }
 
     /// With a key a client signs its requests.
@@ -323,6 +325,8 @@ messages! {
         repair_in: u64 = [uint64, tag = "9"],
         /// As [`Store::failing`].
         failing: bool = [bool, tag = "10"],
+        /// As [`Store::has_aside`].
+        has_aside: bool = [bool, tag = "11"],
     }
 
     /// A store would hold a part.

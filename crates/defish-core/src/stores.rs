@@ -27,7 +27,10 @@ const LEAVING_REPLACES_NONE: u32 = 1007;
 /// From this version on, a new holder replaces one that is off the list also if the part has fewer than [`COPIES`] holders. In a cluster
 /// of one or two nodes, the old one would otherwise stay for ever. Where an earlier version has left it, it stays until nodes are added.
 const UNLISTED_REPLACED: u32 = 1008;
-const _: () = assert!(UNLISTED_REPLACED <= crate::VERSION);
+
+/// From this version on, the index records [`Store::has_aside`].
+const ASIDE_RECORDED: u32 = 1009;
+const _: () = assert!(ASIDE_RECORDED <= crate::VERSION);
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -167,6 +170,7 @@ impl Transaction<'_> {
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);
         store.failing = report.failing && self.version >= FAILURES_RECORDED;
+        store.has_aside = report.has_aside && self.version >= ASIDE_RECORDED;
         self.put(&numbered(STORE, store.id), &store)?;
         for take in &report.takes {
             let replaced = numbered(STORE, take.instead_of);

@@ -439,6 +439,14 @@ impl Disk {
         Ok(())
     }
 
+    /// Whether anything may be in `aside`. This reads only the first name.
+    pub fn has_aside(&self) -> bool {
+        match fs::read_dir(self.folder.join("aside")) {
+            Ok(mut names) => names.next().is_some(),
+            Err(error) => error.kind() != ErrorKind::NotFound,
+        }
+    }
+
     /// The parts in `aside`, each with its id.
     ///
     /// # Errors

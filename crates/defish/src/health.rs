@@ -20,6 +20,11 @@ pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls
     still fails an hour later, do not delete the file yet: run `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` on every node. \
     Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in the guide of DeFiSh";
 
+/// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
+const ONLY_ASIDE: &str = "the cluster has no files, but some disks have old files in DATADIR/files/aside. If the logs were lost, keep \
+    the disks, and restore a snapshot or run `defish rescue`: see \"Backup\" in the guide of DeFiSh. If nobody needs these files, \
+    delete them";
+
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
@@ -29,8 +34,8 @@ const ONE_HOLDER: &str = "some files have only one holder. If the number of copi
     copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
 
 /// The warning while the index counts on copies of a store that is off the list. All nodes may answer, and look well.
-const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node until \
-    this warning ends";
+pub const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node \
+    until this warning ends";
 
 /// The warning about a store that is [`Store::failing`].
 const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
@@ -82,17 +87,22 @@ pub struct StoreHealth {
     pub is_away: bool,
     /// Others take over what it holds.
     pub is_leaving: bool,
+    /// It has not compared its whole disk with the log since it started.
+    pub is_comparing: bool,
     /// How many parts of files it holds.
     pub copies: u64,
     /// How full its disk is.
     pub disk_percent: u64,
+    /// Its folder `aside` has files, which only a person deletes.
+    pub has_aside: bool,
 }
 
 impl Health {
     /// Asks the index, with everything that was acknowledged before.
     pub async fn query(index: &IndexClient) -> IndexResult<Health> {
-        let counts = index.query(Question::Status(())).await?;
+        // In this order, the counts have all copies that a store has reported by the time it has compared its disk.
         let Stores { stores } = index.query(Question::Stores(())).await?;
+        let counts = index.query(Question::Status(())).await?;
         Ok(Self::at(wire::unix_ms() / 1000, &counts, &stores))
     }
 
@@ -123,8 +133,10 @@ impl Health {
             zone: store.zone.clone(),
             is_away: is_away(store.id, &trusted_reports),
             is_leaving: store.leaving,
+            is_comparing: !store.compared,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
             disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
+            has_aside: store.has_aside,
         });
         let store_rows: Vec<StoreHealth> = store_rows.collect();
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
@@ -145,7 +157,7 @@ impl Health {
             if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
                 let advice = "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
                 warnings.push(format!("{} {advice}", store.node));
-            } else if !row.is_away && !store.compared && row.copies > 0 {
+            } else if !row.is_away && row.is_comparing && row.copies > 0 {
                 warnings.push(format!("{} {COMPARING}", store.node));
             }
         }
@@ -156,6 +168,9 @@ impl Health {
         }
         if index.damaged > 0 {
             warnings.push(DAMAGED.to_owned());
+        }
+        if index.files == 0 && stores.iter().any(|it| it.has_aside) {
+            warnings.push(ONLY_ASIDE.to_owned());
         }
         // If a part may have no good copy, the warnings above say more than those about repairs.
         let is_repairable = !may_be_unreadable && index.damaged == 0;
@@ -516,6 +531,16 @@ mod tests {
                 (look, whole_in_s)
             );
         }
+    }
+
+    #[test]
+    fn an_empty_cluster_on_disks_with_old_files_is_not_well() {
+        let (mut index, mut stores) = five(&[]);
+        let looks = [(0, false), (0, true), (1, true)].map(|(files, has_aside)| {
+            (index.files, stores[2].has_aside) = (files, has_aside);
+            Health::at(0, &index, &stores).look.concat()
+        });
+        assert_eq!(looks, ["", ONLY_ASIDE, ""]);
     }
 
     #[test]

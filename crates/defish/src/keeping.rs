@@ -91,6 +91,7 @@ impl Node {
         *reachable = join_all(answers).await.into_iter().flatten().collect();
         // The keeper rests while this disk hangs, or it would take back the copies that the others replace.
         anyhow::ensure!(!self.disk.probe.hangs(), "the disk hangs");
+        let has_aside = self.disk.run(|it| Ok(it.has_aside())).await?;
         Ok(Around {
             index: self.index.query_stale(Question::Status(())).await?,
             reachable: reachable.iter().map(|store| store.id).collect(),
@@ -98,6 +99,7 @@ impl Node {
             disk: self.disk.run(Disk::room_to_report).await?,
             arrived: self.disk.take_arrived(),
             has_new_damage: self.disk.take_new_damage(),
+            has_aside,
         })
     }
 

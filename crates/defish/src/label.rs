@@ -9,8 +9,11 @@ use bytes::Bytes;
 use defish_core::{limits::BLOCK_BYTES, model::Part};
 use prost::Message as _;
 
-/// The largest label, with its length, its checksum and the [`ENDING`]. A part of 5 GiB has 20 KiB of checksums, and a name has 1 KiB.
-pub const LABEL_BYTES_MAX: usize = (64 << 10) + 4 + 4 + ENDING.len();
+/// The largest label, with what follows it. A part of 5 GiB has 20 KiB of checksums, and a name has 1 KiB.
+pub const LABEL_BYTES_MAX: usize = (64 << 10) + TAIL_BYTES;
+
+/// What follows a label: its length, its checksum and the [`ENDING`].
+const TAIL_BYTES: usize = 4 + 4 + ENDING.len();
 
 /// How every file of a part ends, after the length of the label and its checksum.
 const ENDING: &[u8; 8] = b"defish1\n";
@@ -118,9 +121,15 @@ impl Label {
 pub fn label_of(path: &Path) -> io::Result<Label> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
-    let from = length.saturating_sub(LABEL_BYTES_MAX as u64);
-    let mut end = vec![0; (length - from) as usize];
-    file.read_exact_at(&mut end, from)?;
+    let read_end = |bytes: usize| {
+        let from = length.saturating_sub(bytes.min(LABEL_BYTES_MAX) as u64);
+        let mut end = vec![0; (length - from) as usize];
+        file.read_exact_at(&mut end, from).map(|()| (from, end))
+    };
+    // The length of the label comes first, so that a bad sector among the bytes before it does no harm.
+    let (_, tail) = read_end(TAIL_BYTES)?;
+    let label_bytes = tail.first_chunk().map_or(0, |it| u32::from_le_bytes(*it));
+    let (from, end) = read_end(TAIL_BYTES.saturating_add(label_bytes as usize))?;
     match Label::at_end_of(&end) {
         Some((label, begin)) if from + begin as u64 == label.size => Ok(label),
         _ => Err(io::Error::new(

@@ -24,7 +24,7 @@ use crate::peers::{Peers, Secret};
 use crate::{disk::Disk, node::Node, port::open_port, secure::Security};
 
 /// The port for S3, and for other stores.
-const PORT: u16 = 6006;
+pub const PORT: u16 = 6006;
 
 /// How often `raft` is asked whether it has a cluster by now.
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);

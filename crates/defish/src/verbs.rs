@@ -21,6 +21,7 @@ use clap::{Args, Subcommand};
 use raft_client::Credentials;
 
 use crate::index::{IndexClient, raft_client};
+use crate::serve::PORT;
 
 /// What `defish --help` ends with.
 pub const EXAMPLES: &str = "\
@@ -136,8 +137,8 @@ impl Raft {
         };
         let index = IndexClient::new(raft_client(&self.endpoints, credentials)?, None);
         let stores = match index.stores().await {
-            Err(error) if self.endpoints.contains(":6006") => anyhow::bail!(
-                "6006 is the port of S3, and this command asks the log: name port 6004 in --endpoints or RAFT_ENDPOINTS. {error}"
+            Err(error) if self.endpoints.contains(&format!(":{PORT}")) => anyhow::bail!(
+                "{PORT} is the port of S3, and this command asks the log: name port 6004 in --endpoints or RAFT_ENDPOINTS. {error}"
             ),
             stores => stores?,
         };

@@ -138,6 +138,20 @@ fn an_emptied_disk_is_filled_again() {
 }
 
 #[test]
+fn a_rescue_says_which_name_it_has_changed() {
+    let files = Files::started(1);
+    let (here, rescued) = (files.file("here"), files.file("rescued"));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    for name in ["photos/a//b", "photos/c"] {
+        files.says(1, &["put", &here, name]);
+    }
+    let data = files.cluster.data(1);
+    let said = files.says(1, &["rescue", data.to_str().unwrap(), &rescued]);
+    let changed = format!("a version of photos/a//b is {rescued}/photos/a/%2F/b\nrescued to");
+    assert!(said.starts_with(&changed), "{said}");
+}
+
+#[test]
 fn a_single_node_says_which_file_it_has_lost() {
     let mut files = Files::started(1);
     let here = files.file("here");
@@ -405,6 +419,39 @@ fn a_download_replaces_only_its_file_and_keeps_it_private() {
     files.says(1, &["get", "photos/secret", &here]);
     let mode = std::fs::metadata(&here).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o660, "the same group keeps its permissions");
+}
+
+#[test]
+fn a_download_keeps_an_access_list_and_takes_no_folder() {
+    use rustix::fs::{XattrFlags, getxattr, setxattr};
+    let files = Files::started(1);
+    let (here, folder) = (files.file("here"), files.file(""));
+    std::fs::write(&here, "meow").unwrap();
+    files.says(1, &["put", &here, "photos/cat"]);
+    let refused = files.run(1, &["get", "photos/here/", &folder]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("is a folder, and nothing"), "{said}");
+
+    // Kind, permissions and id: the owner writes, user 1234 reads, the group nothing, the limit is to read, and others nothing.
+    let entries = [
+        (1u16, 6u16, !0u32),
+        (2, 4, 1234),
+        (4, 0, !0),
+        (16, 4, !0),
+        (32, 0, !0),
+    ];
+    let (name, mut list) = ("system.posix_acl_access", vec![2, 0, 0, 0]);
+    for (kind, permissions, id) in entries {
+        list.extend([kind.to_le_bytes(), permissions.to_le_bytes()].concat());
+        list.extend(id.to_le_bytes());
+    }
+    if setxattr(&here, name, &list, XattrFlags::empty()).is_err() {
+        return tests::skipped("access control lists");
+    }
+    files.says(1, &["get", "photos/cat", &here]);
+    let mut kept = vec![0; list.len()];
+    getxattr(&here, name, &mut kept).unwrap();
+    assert_eq!(kept, list);
 }
 
 #[test]

@@ -282,10 +282,16 @@ fn await_part_aside(files: &Files) -> std::path::PathBuf {
 
 #[test]
 fn files_come_back_if_the_nodes_have_founded_an_empty_cluster_before_the_restore() {
-    let files = restored_after_an_empty_cluster(|_, _| ());
+    let files = restored_after_an_empty_cluster(|files, _| {
+        files.cluster.eventually("status warns", SOON, |_| {
+            let status = files.says(1, &["status"]);
+            status.find("LOOK: the cluster has no files, but")
+        });
+    });
     let back = files.file("back");
     files.says(1, &["get", "photos/cat.jpg", &back]);
     assert_eq!(std::fs::read(&back).unwrap(), [7; 5000]);
+    assert!(!files.says(1, &["status"]).contains("aside"));
 }
 
 #[test]
@@ -510,6 +516,52 @@ fn a_file_counts_as_lost_when_all_its_holders_are_dead_and_told_to_leave() {
             .eventually("it has left", SOON, |_| leave.0.try_wait().unwrap());
         assert!(ended.success());
     }
+}
+
+#[test]
+fn a_leave_does_not_succeed_while_the_disk_may_be_needed() {
+    let mut files = Files::started(3);
+    let (here, folder) = (files.file("here"), files.cluster.data(3).join("files"));
+    let why_not = |files: &Files| {
+        let refused = files.run(1, &["leave", "n3"]);
+        let said = String::from_utf8(refused.stderr).unwrap();
+        assert_eq!(refused.status.code(), Some(1), "{said}");
+        assert!(said.contains("keep its disk"), "{said}");
+        said
+    };
+    let await_status = |files: &Files, text: &str, is_there: bool| {
+        let is_so = |_: &_| (files.says(1, &["status"]).contains(text) == is_there).then_some(());
+        files.cluster.eventually(text, SOON, is_so);
+    };
+    std::fs::write(folder.join("aside/1"), "old").unwrap();
+    await_status(&files, "files/aside", true);
+    assert!(why_not(&files).contains("files/aside"));
+    std::fs::remove_file(folder.join("aside/1")).unwrap();
+    await_status(&files, "files/aside", false);
+    files.says(1, &["leave", "n3"]);
+    files.says(1, &["leave", "n3", "--undo"]);
+
+    // The node starts before its disk is mounted. That disk has the last good copy.
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    for node in [1, 2] {
+        let parts = files.cluster.data(node).join("files/parts");
+        for part in std::fs::read_dir(parts).unwrap() {
+            std::fs::write(part.unwrap().path(), [8; 5000]).unwrap();
+        }
+    }
+    files.cluster.kill_process(3, Process::StateMachine);
+    std::fs::rename(&folder, files.file("not mounted")).unwrap();
+    files.cluster.start_process(3, Process::StateMachine);
+    files.cluster.eventually("n3 has a new store", SOON, |_| {
+        let copies = files.run(1, &["store", "n3"]);
+        (copies.status.success() && copies.stdout.is_empty()).then_some(())
+    });
+    files.await_no_store_missed();
+    assert!(!why_not(&files).contains("files/aside"));
 }
 
 /// A store comes off the list if its disk is emptied, or if another node takes its address.

@@ -44,12 +44,16 @@ impl Keeper {
         let repair_in = first_repair.saturating_sub(now);
         let disk = self.disk_to_report();
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
+        // The record counts, and not the last report: in its first seconds, a new cluster has a version that does not record this.
+        let own = self.around.stores.iter().find(|it| it.id == self.store);
+        let is_aside_unknown = own.is_some_and(|it| it.has_aside != self.around.has_aside);
         let report = &mut self.report;
         let room =
             |(bytes, free)| [FULL_FOR_REPAIR, FULL_FOR_UPLOADS].map(|it| has_room(bytes, free, it));
         let has_news = !report.takes.is_empty()
             || !report.lacks.is_empty()
             || (&report.missing, report.failing) != (&missing, failing)
+            || is_aside_unknown
             || room((report.bytes, report.free)) != room(disk);
         let must_repeat = self.is_report_in_doubt && !test_removes_rule!(ReportsInOrder);
         if !must_repeat && !has_news && now < self.next_report {
@@ -58,6 +62,7 @@ impl Keeper {
         (report.missing, report.failing) = (missing, failing);
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = disk;
+        report.has_aside = self.around.has_aside;
         report.turn += 1;
         self.is_report_in_doubt = true;
         Task::Send(report.clone())

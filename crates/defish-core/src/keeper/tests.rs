@@ -590,6 +590,25 @@ fn the_end_of_the_first_walk_is_reported_at_once() {
 }
 
 #[test]
+fn parts_aside_are_reported_until_the_log_has_recorded_them() {
+    let mut keeper = keeper_among(3, [1000; 4]);
+    let cases = [
+        (false, false),
+        (true, false),
+        (true, false),
+        (true, true),
+        (false, true),
+    ];
+    let is_reported = cases.map(|(on_disk, in_log)| {
+        (keeper.around.has_aside, keeper.around.stores[2].has_aside) = (on_disk, in_log);
+        let task = keeper.report_if_due(Duration::ZERO);
+        keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
+        matches!(task, Task::Send(it) if it.has_aside == on_disk)
+    });
+    assert_eq!(is_reported, [true, true, true, false, true]);
+}
+
+#[test]
 fn the_next_store_helps_one_that_reports_failed_repairs() {
     // How many of 50 parts store 4 copies. Only store 3 could take them instead.
     let copied = |failing: u64, holders: [u64; 3]| {

@@ -196,6 +196,7 @@ fn history() -> Vec<String> {
     leaving_holders(&mut log);
     late_offers(&mut log);
     forgotten_holders(&mut log);
+    parts_aside(&mut log);
     log.lines
 }
 
@@ -264,6 +265,16 @@ fn failing_repairs(log: &mut History) {
     for (turn, version) in [(11, 1003), (12, 1004)] {
         log.version = Some(version);
         (report.by, report.turn, report.failing) = (holder(1), turn, true);
+        log.order(0, Order::Report(report.clone()));
+    }
+}
+
+/// A store reports that it has parts in its folder `aside`. That is recorded from version 1009 on.
+fn parts_aside(log: &mut History) {
+    let (mut report, by) = (Report::default(), started(log, 9));
+    for (turn, version) in [(1, 1008), (2, 1009)] {
+        log.version = Some(version);
+        (report.by, report.turn, report.has_aside) = (by, turn, true);
         log.order(0, Order::Report(report.clone()));
     }
 }
@@ -506,6 +517,7 @@ fn keys_and_stores(log: &mut History) {
         missing: vec![2],
         repair_in: 600_000,
         failing: false,
+        has_aside: false,
     };
     log.order(0, Order::Report(report));
     log.ask(Question::Stores(()));

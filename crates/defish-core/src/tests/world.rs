@@ -436,6 +436,7 @@ impl World {
                     disk: (DISK, node.free()),
                     arrived: std::mem::take(&mut node.arrived),
                     has_new_damage: false,
+                    has_aside: !node.disk.aside.is_empty(),
                 })
             }
             Task::Ask(_) | Task::Send(_) if is_cut => Done::Failed,

@@ -10,6 +10,7 @@ use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use futures_util::StreamExt as _;
 use raft_client::is_special_file;
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
 use signal_hook::low_level::emulate_default_handler;
 use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
@@ -18,6 +19,9 @@ use super::remote::{Remote, SILENCE, expect, split_name};
 use super::retry::{retry, retry_idempotent};
 use super::transfer::{Progress, ending_signals, show_progress, standard_stream, unfinished};
 use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX, Sum};
+
+/// The limit of Linux.
+const ACCESS_LIST_BYTES_MAX: usize = 64 << 10;
 
 /// A download whose first answer has come.
 struct Download<'a> {
@@ -34,6 +38,11 @@ struct Download<'a> {
 pub async fn run(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
     let (bucket, key) = split_name(remote)?;
     let mut direct = standard_stream(io::stdout(), ["/dev/stdout", "/dev/fd/1"], local)?;
+    // Some clients mark a folder with an empty file whose name ends with a slash. A real file with such a name can go to a pipe.
+    ensure!(
+        !key.ends_with('/') || direct.is_some(),
+        "{remote:?} is a folder, and nothing was written: use `aws s3 cp --recursive`"
+    );
     let local = match Path::new(key).file_name() {
         Some(name) if local.is_dir() => &local.join(name),
         _ => local,
@@ -104,6 +113,7 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
                 "{local:?} cannot keep its group {group}, so it gets the mode {mode:o} instead of {old_mode:o}"
             ));
         }
+        copy_access_list(local, &file, keeps_group)?;
         // The umask may have taken permissions away.
         let _ = file.set_permissions(Permissions::from_mode(mode)).await;
         let _ = fchown(&file, Some(old.uid()), None);
@@ -111,6 +121,23 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
     write(download, &mut file).await?;
     file.sync_all().await?;
     Ok(std::fs::rename(unfinished, local)?)
+}
+
+/// Gives `new` the access control list of `old`, or none. If a file has one, the group bits of its mode are the limit for the list's
+/// entries, and may allow more than its group may do.
+fn copy_access_list(old: &Path, new: &File, keeps_group: bool) -> io::Result<()> {
+    let (name, mut list) = ("system.posix_acl_access", vec![0; ACCESS_LIST_BYTES_MAX]);
+    match getxattr(old, name, &mut list) {
+        Ok(length) if keeps_group => fsetxattr(new, name, &list[..length], XattrFlags::empty())?,
+        found => {
+            if found.is_ok() {
+                output::complain(format_args!("{old:?} loses its access control list"));
+            }
+            // The folder may have given it one.
+            let _ = fremovexattr(new, name);
+        }
+    }
+    Ok(())
 }
 
 /// The permissions of a file whose group changes: the new group gets no more than everybody had.

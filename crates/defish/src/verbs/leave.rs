@@ -9,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Index, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{DAMAGED, Health, StoreHealth, UNREADABLE};
+use crate::health::{DAMAGED, Health, REPLACED, StoreHealth, UNREADABLE};
 use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
@@ -17,7 +17,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// `defish leave`: drains a node. It marks the node's *store* (its folder of file copies) as leaving in the index, and waits until
 /// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
-/// otherwise the operator is told to stop the node. With `undo`, it only clears the mark.
+/// otherwise the operator is told to stop the node, and the command fails if the disk may
+/// still be needed. With `undo`, it only clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let stores = Health::query(index).await?.stores;
     let found = find_store(&stores, node)?;
@@ -69,15 +70,31 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             output::complain(warning);
         }
     };
-    let is_away = loop {
+    let (is_away, doubt) = loop {
         let health = Health::query(index).await.map_err(still_leaving)?;
+        // After a restore, this disk may have copies that the log does not know yet, and that their recorded holders lack.
+        let matters = |it: &&StoreHealth| !it.is_away && (it.copies > 0 || it.store == store);
+        let comparing = health
+            .stores
+            .iter()
+            .filter(matters)
+            .find(|it| it.is_comparing);
         match health.stores.iter().find(|it| it.store == store) {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
                 obstacles(&health).for_each(&mut tell_once);
                 show_progress(&format!("{node} still holds {}", copies(it.copies)))
             }
-            Some(drained) => break drained.is_away,
+            Some(it)
+                if !it.is_away
+                    && let Some(late) = comparing =>
+            {
+                tell_once(format!(
+                    "waiting until {} has compared its disk with the log",
+                    late.node
+                ));
+            }
+            Some(drained) => break (drained.is_away, reason_to_keep_disk(drained, &health)),
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
                 let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
@@ -88,7 +105,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 }
                 let counts = index.query::<Index>(Question::Status(())).await;
                 if !counts.map_err(still_leaving)?.held.contains_key(&store) {
-                    break true;
+                    break (true, None);
                 }
                 tell_once(format!(
                     "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
@@ -108,11 +125,21 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Err(error) if error.to_string().contains("no such store") => {}
             forgotten => drop(forgotten.map_err(still_leaving)?),
         }
+        if let Some(doubt) = doubt {
+            output::complain(format_args!(
+                "if you have the disk of {node}, keep it: {doubt}"
+            ));
+        }
         let warning = "If it starts again, it joins again and takes files";
         return Ok(writeln!(
             stdout(),
             "{node} is off the list of stores. {warning}"
         )?);
+    }
+    if let Some(doubt) = doubt {
+        bail!(
+            "{node} takes no more files, but keep its disk, and let it run. Solve this problem, and run this command again: {doubt}"
+        );
     }
     // "The log" is the Raft cluster: the node is still a member of that.
     writeln!(
@@ -121,6 +148,16 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
          again when `defish status` tells you to"
     )?;
     Ok(())
+}
+
+/// Why the disk of a `drained` store may still be needed, although the log counts no copy on it.
+fn reason_to_keep_disk(drained: &StoreHealth, health: &Health) -> Option<&'static str> {
+    // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
+    let is_shown = |warning: &&str| health.look.iter().any(|it| it == warning);
+    let warning = [UNREADABLE, DAMAGED, REPLACED].into_iter().find(is_shown);
+    let aside = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, and then \
+                 delete them from that folder. The node notices that within seconds";
+    warning.or(drained.has_aside.then_some(aside))
 }
 
 /// Why other stores may be unable to take over the copies of one that leaves, or may do it late.

@@ -41,7 +41,8 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
     let mut versions = Vec::from_iter(versions);
     versions.sort_by_key(|((newer_versions, _), _)| *newer_versions > 0);
     for ((newer_versions, (id, parts)), (bucket, key)) in versions {
-        let (name, named) = (format!("{bucket}/{key}"), target(out, bucket, key));
+        let name = format!("{bucket}/{key}");
+        let named = target(out, &name);
         let places = [named.clone(), named.with_added_extension(id.to_string())];
         // S3 allows longer names than a disk does, and a file `a` beside a file `a/b`.
         let renamed = |signs| out.join(format!("{RENAMED}/{id}{}", "+".repeat(signs)));
@@ -50,7 +51,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
         written += u64::from(result.is_ok());
         failed += u64::from(result.is_err());
         match &result {
-            Ok(place) if *place == named => {}
+            Ok(place) if *place == out.join(&name) => {}
             Ok(place) => say(format!("a version of {name} is {}", place.display())),
             Err(error) => say(format!("{name}: {error:#}")),
         }
@@ -137,10 +138,10 @@ fn say(line: String) {
     let _ = writeln!(stdout(), "{}", printable(&line));
 }
 
-/// Where a file goes. A name that would lead out of the folder is written in another way.
-fn target(out: &Path, bucket: &str, key: &str) -> PathBuf {
-    let mut target = out.join(bucket);
-    for word in key.split('/') {
+/// Where the file `BUCKET/NAME` goes. A name that would lead out of the folder, or to another file, is written in another way.
+fn target(out: &Path, name: &str) -> PathBuf {
+    let mut target = out.to_owned();
+    for word in name.split('/') {
         target.push(match word {
             "" => "%2F".to_owned(),
             "." | ".." => word.replace('.', "%2E"),
@@ -528,7 +529,9 @@ mod tests {
 
     #[test]
     fn no_name_leads_out_of_the_folder() {
-        let target = |key| target(Path::new("out"), "b", key).display().to_string();
+        let out = Path::new("out");
+        assert_eq!(target(out, "/x/k"), out.join("%2F/x/k"), "a wrong bucket");
+        let target = |key| target(out, &format!("b/{key}")).display().to_string();
         assert_eq!(target("a/b.txt"), "out/b/a/b.txt");
         assert_eq!(
             target("../../etc//passwd"),
