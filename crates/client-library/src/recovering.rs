@@ -225,7 +225,7 @@ impl Client {
     /// from its data directory, if there is one; then no endpoint needs to answer. Else it is the endpoint with the best log.
     ///
     /// # Errors
-    /// No endpoint answers, or the endpoints belong to several clusters.
+    /// No endpoint answers, the endpoints belong to several clusters, or `stopped` is a copy of a node that answers.
     pub async fn survivors(&self, stopped: Option<Stopped>) -> Result<Survivors, ClientError> {
         let resolved = resolve(&self.options.endpoints, self.options.timeout).await;
         let (mut first_round, mut logs) = (resolved.addresses.clone(), BTreeMap::new());
@@ -243,7 +243,14 @@ impl Client {
         let deadline = Instant::now() + (REACH_DEADLINE + ANSWER_DEADLINE) * ROUNDS_MAX as u32;
         let (answers, unanswered) =
             ask_around(first_round, ROUNDS_MAX, deadline, ask, member_addresses).await;
-        for (_, (node, log)) in answers {
+        for (address, (node, log)) in answers {
+            // The running node may have later writes, and would go on as the old cluster.
+            if stopped.as_ref().is_some_and(|it| it.node == node) {
+                return Err(ClientError::NoRecovery(format!(
+                    "a node with the id of this directory runs at {address}, and may have newer writes. Nothing was changed. Look at it: \
+                     raft-client --endpoints {address} status. If it needs a recovery, recover there, without --data"
+                )));
+            }
             // A node may answer at several addresses. Keep the first one, which is the endpoint.
             logs.entry(node).or_insert(log);
         }

@@ -241,6 +241,22 @@ fn a_stopped_node_begins_a_new_cluster_with_its_directory() {
 }
 
 #[test]
+fn a_copy_of_a_running_node_begins_no_cluster() {
+    let mut cluster = Cluster::new(3);
+    lose_majority(&mut cluster);
+    cluster.kill(1);
+    let copy = cluster.folder().join("copy");
+    let mut copying = Command::new("cp");
+    copying.arg("-a").arg(cluster.data(1)).arg(&copy);
+    assert!(copying.status().unwrap().success());
+    cluster.start(1);
+    cluster.eventually("it is refused", SOON, |cluster| {
+        let said = refused(&recover(cluster, 1, &["--data", copy.to_str().unwrap()]));
+        said.find("with the id of this directory runs")
+    });
+}
+
+#[test]
 fn a_recovery_from_a_node_that_has_left_warns_of_old_nodes() {
     let mut cluster = Cluster::started(5, 5);
     let leader = cluster.wait_for_voters(5, SOON);
