@@ -436,7 +436,9 @@ fn a_new_node_joins_an_open_cluster_and_hears_that_another_one_wants_a_token() {
     assert!(alarms.iter().any(is_told), "{alarms:?}");
 
     let data = cluster.node(1).data.display().to_string();
-    cluster.says(&["secure", "init", "--data", &data]);
+    let done = cluster.raft_client(&["secure", "init", "--data", &data, "--standing"]);
+    let is_told = String::from_utf8_lossy(&done.stderr).contains("No join token was made");
+    assert!(done.status.success() && is_told, "{done:?}");
     cluster.eventually("it needs a token", CHANGES, |cluster| {
         cluster
             .status(1)?

@@ -7,7 +7,11 @@ use std::path::Path;
 
 use raft_disk::restore::{FOLDERS, RESTORE_FILE};
 use raft_disk::{LOCK_FILE, recovery::RECOVERY_FILE, witness::WITNESS_FILE};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, XattrFlags, fsetxattr, getxattr};
+
+/// The extended attribute in which Linux keeps the access control list of a file, and its largest size.
+const ACCESS_LIST: &str = "system.posix_acl_access";
+const ACCESS_LIST_BYTES_MAX: usize = 64 << 10;
 
 /// Lets the user of the node use all that a restore or a recovery may have written. Call it also after a refusal, which may have
 /// made locks. Errors are ignored: most of these files are missing, and the node says at its start if it cannot use one.
@@ -34,9 +38,25 @@ fn give_to_node(data: &Path, name: &str) -> io::Result<()> {
     // Only root can give a file away.
     let _ = fchown(&file, Some(folder.uid()), None);
     let _ = fchown(&file, None, Some(folder.gid()));
+    // With an access control list, the group bits of the mode do not say what the group may do. The list names the owner of the
+    // directory only as "the owner", so it fits only a file of that user.
+    if file.metadata()?.uid() == folder.uid() && copy_writers(data, &file).is_ok() {
+        return Ok(());
+    }
     // The bits that let the group and all others write. The bit before each lets them read.
     let writers = folder.mode() & 0o022;
     file.set_permissions(Permissions::from_mode(0o600 | writers | writers << 1))
+}
+
+/// Gives `file` the access control list of `folder`. Those who may write there may read and write the file, and others nothing.
+fn copy_writers(folder: &Path, file: &File) -> rustix::io::Result<()> {
+    let mut list = vec![0; ACCESS_LIST_BYTES_MAX];
+    let length = getxattr(folder, ACCESS_LIST, &mut list)?;
+    // After a header of four bytes, each entry has eight. The third has the bits to read (4) and to write (2).
+    for entry in list[4..].chunks_exact_mut(8) {
+        entry[2] = if entry[2] & 2 == 0 { 0 } else { 6 };
+    }
+    fsetxattr(file, ACCESS_LIST, &list[..length], XattrFlags::empty())
 }
 
 #[cfg(test)]
@@ -57,6 +77,37 @@ mod tests {
             assert_eq!(file.mode() & 0o777, of_file);
             assert_eq!((file.uid(), file.gid()), (folder.uid(), folder.gid()));
         }
+        Ok(())
+    }
+
+    #[test]
+    fn an_access_list_says_who_may_write_to_the_directory() -> io::Result<()> {
+        // The permissions of the owner, of user 1234 and of the group; the limit for the last two; those of all others.
+        let list = |permissions: [u8; 5]| {
+            let kinds = [(1, !0), (2, 1234u32), (4, !0), (16, !0), (32, !0)];
+            let mut list = vec![2, 0, 0, 0];
+            for ((kind, id), permissions) in kinds.into_iter().zip(permissions) {
+                list.extend([[kind, 0, permissions, 0], id.to_le_bytes()].concat());
+            }
+            list
+        };
+        let (data, flags) = (tempfile::tempdir()?, XattrFlags::empty());
+        if fsetxattr(
+            File::open(&data)?,
+            ACCESS_LIST,
+            &list([7, 7, 5, 7, 0]),
+            flags,
+        )
+        .is_err()
+        {
+            eprintln!("SKIPPED: this file system has no access control lists");
+            return Ok(());
+        }
+        File::create(data.path().join("file"))?;
+        give_to_node(data.path(), "file")?;
+        let mut found = list([0; 5]);
+        getxattr(data.path().join("file"), ACCESS_LIST, &mut found)?;
+        assert_eq!(found, list([6, 6, 0, 6, 0]));
         Ok(())
     }
 }

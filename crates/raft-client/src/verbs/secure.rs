@@ -295,7 +295,11 @@ impl Init {
             write_new(&new_key, key_text.as_bytes())?;
             let sentence = "The cluster becomes secure while it runs. `raft-client status` says what it waits for. Then give \
                             credentials to the clients on other machines, and end plain text: raft-client secure close";
-            return Ok(Output::line(sentence.as_bytes()));
+            let mut output = Output::line(sentence.as_bytes());
+            if self.token.standing || self.token.uses.is_some() {
+                output.stderr = b"No join token was made. When the cluster is secure, make one: raft-client secure token\n".to_vec();
+            }
+            return Ok(output);
         }
         // The node has no cluster yet, or it has an authority key already. In the second case this fails, and the key stays.
         self.prepare_new_cluster(&key_text)

@@ -56,7 +56,8 @@ struct Save {
     /// The new file; it must not exist yet
     file: PathBuf,
 
-    /// Replace FILE, once the new one is complete. A link is replaced, not followed; a device or a pipe is refused
+    /// Replace FILE, once the new one is complete. Only your user can read it. A link is replaced, not followed; a device or a pipe
+    /// is refused
     #[arg(long)]
     force: bool,
 
