@@ -493,6 +493,11 @@ def refusals():
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="")
     refused("InvalidArgument", one.copy_object, Bucket="one", Key="c", CopySource="one/copy", CopySourceIfMatch="")
     assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-range": "bytes=0-0"}) == 400
+    assert send("PUT", "/one/c?partNumber=1&uploadId=5", {"x-amz-copy-source-range": "bytes=0-0"}) == 400
+    assert send("PUT", "/one/c", {"x-amz-copy-source-if-match": "*"}) == 400
+    assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-if-modified-since": "2099-01-01"}) == 412
+    assert send("PUT", "/one/c?x-amz-copy-source=one%2Fcopy") == 501
+    assert send("DELETE", "/one/copy?x-amz-if-match-size=5") == 501
     assert send("DELETE", "/bare?uploadId=5") == 501
     assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
     # The Python library of MinIO writes each character beyond ASCII as a reference.

@@ -72,7 +72,9 @@ impl<'a> Conditions<'a> {
         let counts = |date: &&str| self.is_source || parse_http_date(date).is_ok();
         let since = self.if_unmodified_since.filter(counts);
         let has_changed = matches(file, self.if_match, since) == Some(false);
-        let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true);
+        let is_invalid = |date| self.is_source && parse_http_date(date).is_err();
+        let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true)
+            || self.if_none_match.is_none() && self.if_modified_since.is_some_and(is_invalid);
         // For a server-side copy, S3 answers 412 in the place of 304.
         if has_changed || client_has_it && self.is_source {
             // By the word "pre-conditions", which S3 uses, s3fs knows that a file was replaced while it was being read.

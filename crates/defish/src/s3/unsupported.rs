@@ -71,23 +71,21 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         let sentence = "a PUT must bring the whole file, and this Content-Range names a part of it. Nothing was changed";
         return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
-    if request.header("x-amz-copy-source-range").is_some() && !request.has("uploadId") {
-        let sentence = "only a part of an upload can be copied from a range. Nothing was changed";
-        return Err(s3_error!(InvalidArgument, "{sentence}"));
-    }
     if !method.is_safe() {
         refuse_empty_headers(request)?;
+        refuse_unused_copy_headers(request)?;
     }
     check_headers(&request.http.headers)
 }
 
-/// Whether a parameter is a header that a library has copied into a presigned address, and so names no operation. A condition must
-/// also come as a header, since only that is evaluated.
+/// Whether a parameter is a header that a library has copied into a presigned address, and so names no operation. A condition, a
+/// source or a feature must also come as a header, since only that is evaluated. Those of a presigned address are headers by now.
 fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
     let is_stored = STORED_HEADERS.contains(&name.strip_prefix("response-").unwrap_or(name));
-    match name.starts_with("if-") {
+    let mut deciding = NEVER_EMPTY.iter().chain(&HEADER_PREFIXES);
+    match deciding.any(|it| name.starts_with(it)) {
         true => request.header(name) == Some(value),
         false => name.starts_with("x-") || name == "content-md5" || is_stored,
     }
@@ -108,6 +106,25 @@ fn refuse_empty_headers(request: &Request) -> S3Result<()> {
             let sentence = format!("{name} is empty, and nothing was changed");
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
+    }
+    Ok(())
+}
+
+/// Refuses a range or a condition for the source of a copy that would not count. The request would write other bytes than were meant.
+fn refuse_unused_copy_headers(request: &Request) -> S3Result<()> {
+    let has_source = request.header("x-amz-copy-source").is_some();
+    for name in request.http.headers.keys().map(|it| it.as_str()) {
+        let lacks = match name.strip_prefix("x-amz-copy-source-") {
+            Some(it) if !has_source && (it == "range" || it.starts_with("if-")) => {
+                "x-amz-copy-source"
+            }
+            Some("range") if !request.has("uploadId") => "an upload in parts",
+            _ => continue,
+        };
+        return Err(s3_error!(
+            InvalidArgument,
+            "{name} needs {lacks}. Nothing was changed"
+        ));
     }
     Ok(())
 }

@@ -94,7 +94,12 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                     late.node
                 ));
             }
-            Some(drained) => break (drained.is_away, reason_to_keep_disk(drained, &health)),
+            Some(drained) => {
+                break (
+                    drained.is_away,
+                    reason_to_keep_disk(&health, drained.has_aside),
+                );
+            }
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
                 let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
@@ -105,7 +110,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 }
                 let counts = index.query::<Index>(Question::Status(())).await;
                 if !counts.map_err(still_leaving)?.held.contains_key(&store) {
-                    break (true, None);
+                    break (true, reason_to_keep_disk(&health, false));
                 }
                 tell_once(format!(
                     "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
@@ -150,14 +155,14 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     Ok(())
 }
 
-/// Why the disk of a `drained` store may still be needed, although the log counts no copy on it.
-fn reason_to_keep_disk(drained: &StoreHealth, health: &Health) -> Option<&'static str> {
+/// Why the disk of a drained store may still be needed, although the log counts no copy on it.
+fn reason_to_keep_disk(health: &Health, has_aside: bool) -> Option<&'static str> {
     // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
     let is_shown = |warning: &&str| health.look.iter().any(|it| it == warning);
     let warning = [UNREADABLE, DAMAGED, REPLACED].into_iter().find(is_shown);
     let aside = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, and then \
                  delete them from that folder. The node notices that within seconds";
-    warning.or(drained.has_aside.then_some(aside))
+    warning.or(has_aside.then_some(aside))
 }
 
 /// Why other stores may be unable to take over the copies of one that leaves, or may do it late.
