@@ -72,6 +72,7 @@ impl<'a> Conditions<'a> {
         let counts = |date: &&str| self.is_source || parse_http_date(date).is_ok();
         let since = self.if_unmodified_since.filter(counts);
         let has_changed = matches(file, self.if_match, since) == Some(false);
+        // A copy is refused if its date cannot be read.
         let is_invalid = |date| self.is_source && parse_http_date(date).is_err();
         let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true)
             || self.if_none_match.is_none() && self.if_modified_since.is_some_and(is_invalid);

@@ -112,8 +112,8 @@ impl Node {
                 date,
             });
         }
-        // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let bucket_name = bucket.bucket.clone();
+        // The ticket lets this node repeat the command. If the client repeated its request instead, it might delete a newer file.
         let order = Order::Delete(Delete { bucket, files });
         let deleted: Deleted = self.index.append_once(order).await?;
         // Clients do not repeat a request after this error, so a person or a program can look at the newer file first.

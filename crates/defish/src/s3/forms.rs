@@ -41,12 +41,12 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
             "the form has a policy, but no signature before its file. Nothing was stored";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    // A policy must name every field. So with this field it must name the bucket, as in S3, and is no good for the key's other buckets.
     let (boundary, _) = fields.split_once("\r\n").ok_or_else(|| {
         let sentence =
             "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
         s3_error!(MalformedPOSTRequest, "{sentence}")
     })?;
+    // Add the field `bucket`. A policy must name every field, so it must then name the bucket, as in S3.
     let head = format!("{boundary}\r\nContent-Disposition: form-data; name=\"bucket\"\r\n\r\n");
     let name = file_name(file).unwrap_or(FILE_NAME);
     let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
