@@ -16,7 +16,7 @@ use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Configuration, NodeId, Position};
 use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
-use raft_disk::{KEEP_FILES, QUARANTINE_FILE, REPLAY_FILE};
+use raft_disk::{ADDRESSES_FILE, KEEP_FILES, OWN_ADDRESS_FILE, QUARANTINE_FILE, REPLAY_FILE};
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{ErrorKind, NodeReference, RecoverReply, RecoverRequest, RecoverStep};
@@ -69,7 +69,7 @@ struct NodeLog {
     survivor: Survivor,
 }
 
-/// The addresses of the other nodes, as the folder of a log has them.
+/// The address of a node, as the folder of a log has it.
 #[derive(Clone, Default, Deserialize)]
 struct KnownAddress {
     node_id: String,
@@ -103,9 +103,12 @@ impl NodeLog {
     /// For a disaster recovery: describes the log of a stopped node, from what was read in its data directory. Builds the reply
     /// that the node would have sent, so that the other code can treat running and stopped nodes alike.
     fn of_stopped(stopped: &Stopped) -> NodeLog {
-        // The log has only the ids of the members. The daemon keeps their names and addresses in this file.
-        let file = std::fs::read(format!("{}/addresses", stopped.path())).unwrap_or_default();
-        let known: Vec<KnownAddress> = serde_json::from_slice(&file).unwrap_or_default();
+        // The log has only the ids of the members. The daemon keeps their names and addresses in these files.
+        let read = |name: &&str| {
+            let file = std::fs::read(Path::new(&stopped.path()).join(name)).unwrap_or_default();
+            serde_json::from_slice::<Vec<KnownAddress>>(&file).unwrap_or_default()
+        };
+        let known = Vec::from_iter([ADDRESSES_FILE, OWN_ADDRESS_FILE].iter().flat_map(read));
         let reference = |node: NodeId| {
             let known = known.iter().find(|known| known.node_id == node.to_string());
             let KnownAddress { name, address, .. } = known.cloned().unwrap_or_default();
@@ -187,6 +190,11 @@ fn leaves_doubt(failure: &CallFailure) -> bool {
         Some(refusal) => refusal.kind == ErrorKind::OutcomeUnknown,
         None => failure.may_have_executed(),
     }
+}
+
+/// Whether the program that has answered does not know of recoveries.
+fn is_too_old(failure: &CallFailure) -> bool {
+    matches!(failure, CallFailure::NoRaftDaemon(_))
 }
 
 /// Asks only for the state of the log.
@@ -361,10 +369,18 @@ impl Survivors {
         let best_log = best_node.and_then(|node| self.logs.get(&node));
         let members = best_log.into_iter().flat_map(|log| &log.reply.members);
         let seen = || self.logs.values().flat_map(|log| &log.reply.node);
-        let is_unseen = |node: &&NodeReference| seen().all(|it| it.node_id != node.node_id);
+        let failure_of = |node: &NodeReference| self.unanswered.get(&address_of(node)?);
+        // If a node runs where the stopped one was, the directory may be only a copy of it.
+        let may_be_original = |node: &NodeReference| {
+            let runs = failure_of(node).is_some_and(|it| it.is_denial() || is_too_old(it));
+            runs && self.stopped.is_some() && node.node_id == wire::id_bytes(self.source.0)
+        };
+        let is_unseen = |node: &&NodeReference| {
+            may_be_original(node) || seen().all(|it| it.node_id != node.node_id)
+        };
         let in_words = |node: &NodeReference| {
             let is_taken = |address| self.logs.values().any(|log| log.address == Some(address));
-            let failure = address_of(node).and_then(|address| self.unanswered.get(&address));
+            let failure = failure_of(node);
             let reason = match failure {
                 Some(it) if it.is_denial() => {
                     format!("it runs, and this client cannot ask it: {}", it.reason())
@@ -434,7 +450,7 @@ impl Survivors {
             .is_some_and(|it| it.snapshot_index == 0)
         {
             text += "  This node has no snapshot yet. If its program cannot write snapshots, change the program first. Otherwise the \
-                     new cluster waits for ever, and you cannot withdraw this recovery\n";
+                     new cluster waits until you do, and you cannot withdraw this recovery\n";
         }
         // The log of the stopped node lacks entries that the node once acknowledged.
         if let Some(lost) = self.stopped.as_ref().and_then(|it| it.lost.as_ref()) {
@@ -491,10 +507,16 @@ impl Survivors {
                 unseen.join(", ")
             ),
         };
+        let original = match self.stopped {
+            Some(_) => {
+                " If this directory is a copy, the node that has the original must stay switched off."
+            }
+            None => "",
+        };
         format!(
             "A new cluster begins with the whole log of {name}, also with entries that may never have been acknowledged. \
              Acknowledged writes may be lost: those behind entry {index}, which only nodes had that are not seen. All \
-             sessions expire.{unseen}"
+             sessions expire.{unseen}{original}"
         )
     }
 
@@ -571,7 +593,6 @@ impl Survivors {
         let unseen = self.unseen();
         let unseen_because =
             |why: fn(&CallFailure) -> bool| unseen.iter().find(|it| it.failure.is_some_and(why));
-        let is_too_old = |it: &CallFailure| matches!(it, CallFailure::NoRaftDaemon(_));
         if let Some(UnseenNode { address, .. }) = unseen_because(is_too_old) {
             return refuse(format!(
                 "the node at {address} runs, and its program does not know of recoveries: it would go on in the old \

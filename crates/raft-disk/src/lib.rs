@@ -245,6 +245,12 @@ pub const QUARANTINE_FILE: &str = "astray";
 /// Like [`QUARANTINE_FILE`], while a replay has given other results than the first run, and no other node has confirmed the new state.
 pub const REPLAY_FILE: &str = "replay-differs";
 
+/// The file in the folder of the log that has the last known addresses of the other nodes.
+pub const ADDRESSES_FILE: &str = "addresses";
+
+/// Like [`ADDRESSES_FILE`], for the node itself. Earlier versions have not written it.
+pub const OWN_ADDRESS_FILE: &str = "own-address";
+
 /// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
 /// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.
 pub const KEEP_FILES: &str = "Whenever you empty a data directory, keep the folder `files` of the file store. Move the rest elsewhere, and \

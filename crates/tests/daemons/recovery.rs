@@ -250,10 +250,17 @@ fn a_copy_of_a_running_node_begins_no_cluster() {
     copying.arg("-a").arg(cluster.data(1)).arg(&copy);
     assert!(copying.status().unwrap().success());
     cluster.start(1);
+    // The endpoint is another node, which is lost. The copy says where its original is.
+    let from_copy = ["--data", copy.to_str().unwrap()];
     cluster.eventually("it is refused", SOON, |cluster| {
-        let said = refused(&recover(cluster, 1, &["--data", copy.to_str().unwrap()]));
-        said.find("with the id of this directory runs")
+        refused(&recover(cluster, 2, &from_copy)).find("with the id of this directory runs")
     });
+    // The directories of earlier versions do not say that.
+    fs::remove_file(copy.join("raft/own-address")).unwrap();
+    let said = refused(&recover(&cluster, 1, &from_copy));
+    assert!(said.contains("with the id of this directory"), "{said}");
+    let said = refused(&recover(&cluster, 2, &from_copy));
+    assert!(said.contains("If this directory is a copy"), "{said}");
 }
 
 #[test]

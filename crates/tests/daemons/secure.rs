@@ -889,6 +889,27 @@ fn no_recovery_leaves_out_a_node_that_runs() {
 }
 
 #[test]
+fn no_copy_begins_a_cluster_while_its_original_cannot_be_asked() {
+    let mut cluster = secure(3);
+    cluster.kill_all();
+    let copy = cluster.folder().join("copy");
+    let mut copying = Command::new("cp");
+    copying.arg("-a").arg(cluster.data(1)).arg(&copy);
+    assert!(copying.status().unwrap().success());
+    cluster.set("LEEKY_LOCAL_ROLE", "reader");
+    cluster.start(1);
+    cluster.eventually("node 1 answers", SOON, |cluster| cluster.status(1));
+    let (endpoint, copy) = (cluster.address(2).to_string(), copy.to_str().unwrap());
+    let output = run(
+        &cluster,
+        &["--endpoints", &endpoint, "recover", "--data", copy, "--yes"],
+    );
+    assert_eq!(output.status.code(), Some(NO_RECOVERY), "{output:?}");
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(said.contains("this client cannot ask it"), "{said}");
+}
+
+#[test]
 fn a_node_without_the_right_file_stays_outside_and_says_why() {
     let mut cluster = secure(3);
     let newcomer = cluster.add();

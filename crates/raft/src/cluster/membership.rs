@@ -277,8 +277,7 @@ impl Subscriber {
                 Some(address) if id != reported_id => {
                     self.shared.addresses.learn(id, address, &members);
                 }
-                // This node itself: remember under which IP address gossip knows it.
-                Some(address) => self.shared.addresses.set_own_ip(address.address.ip()),
+                Some(address) => self.shared.addresses.set_own(id, address),
                 None => {}
             }
             let was_there = ["alive", "suspect"].contains(&self.view.borrow().health(id));

@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use raft_core::{Configuration, NodeId};
+use raft_disk::OWN_ADDRESS_FILE;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::MAX_PEERS;
@@ -60,8 +61,8 @@ pub struct AddressBook {
     must_save: AtomicBool,
     /// The nodes that gossip has last shown as alive.
     alive: Mutex<BTreeSet<NodeId>>,
-    /// The address of this node, if `member` has reported it.
-    own_ip: Mutex<Option<IpAddr>>,
+    /// This node, if `member` has reported its address.
+    own: Mutex<Option<(NodeId, Known)>>,
 }
 
 impl AddressBook {
@@ -81,7 +82,7 @@ impl AddressBook {
             by_node: Mutex::new(lines.into_iter().take(MAX_PEERS).filter_map(read).collect()),
             must_save: AtomicBool::new(false),
             alive: Mutex::default(),
-            own_ip: Mutex::default(),
+            own: Mutex::default(),
         }
     }
 
@@ -92,11 +93,14 @@ impl AddressBook {
     }
 
     pub fn own_ip(&self) -> Option<IpAddr> {
-        *locked(&self.own_ip)
+        Some(locked(&self.own).as_ref()?.1.address.address.ip())
     }
 
-    pub fn set_own_ip(&self, ip: IpAddr) {
-        *locked(&self.own_ip) = Some(ip);
+    /// Stores the address of this node. A recovery from a copy of the data directory asks there whether the original still runs.
+    pub fn set_own(&self, node: NodeId, address: Address) {
+        let own = (node, Known::at(address));
+        let before = locked(&self.own).replace(own.clone());
+        self.must_save.fetch_or(before != Some(own), SeqCst);
     }
 
     pub fn get(&self, node: NodeId) -> Option<Address> {
@@ -206,25 +210,30 @@ impl AddressBook {
     pub fn save(&self) -> io::Result<()> {
         // This comes first, so that a change during the write sets it again.
         self.must_save.store(false, SeqCst);
-        let saved = self.path.as_ref().map_or(Ok(()), |it| self.write_json(it));
+        let Some(path) = &self.path else {
+            return Ok(());
+        };
+        let (others, own) = (locked(&self.by_node).clone(), locked(&self.own).clone());
+        let mut saved = write_json(path, others);
+        // It has a file of its own, because earlier versions take each line of the other file for another node.
+        if saved.is_ok() && own.is_some() {
+            saved = write_json(&path.with_file_name(OWN_ADDRESS_FILE), own);
+        }
         saved.inspect_err(|_| self.must_save.store(true, SeqCst))
     }
+}
 
-    /// Writes another file and renames it, so that no reader sees half a file.
-    fn write_json(&self, path: &Path) -> io::Result<()> {
-        let lines: Vec<Line> = locked(&self.by_node)
-            .iter()
-            .map(|(node, known)| Line {
-                node_id: node.to_string(),
-                address: known.address.address,
-                name: known.address.name.clone(),
-                is_expelled: known.is_expelled,
-            })
-            .collect();
-        let temp_path = path.with_extension("next");
-        std::fs::write(&temp_path, serde_json::to_vec_pretty(&lines)?)?;
-        std::fs::rename(&temp_path, path)
-    }
+/// Writes another file and renames it, so that no reader sees half a file.
+fn write_json(path: &Path, nodes: impl IntoIterator<Item = (NodeId, Known)>) -> io::Result<()> {
+    let lines = Vec::from_iter(nodes.into_iter().map(|(node, known)| Line {
+        node_id: node.to_string(),
+        address: known.address.address,
+        name: known.address.name,
+        is_expelled: known.is_expelled,
+    }));
+    let temp_path = path.with_extension("next");
+    std::fs::write(&temp_path, serde_json::to_vec_pretty(&lines)?)?;
+    std::fs::rename(&temp_path, path)
 }
 
 #[cfg(test)]
