@@ -13,6 +13,10 @@ use rustix::fs::{Mode, OFlags, XattrFlags, fsetxattr, getxattr};
 const ACCESS_LIST: &str = "system.posix_acl_access";
 const ACCESS_LIST_BYTES_MAX: usize = 64 << 10;
 
+/// Two kinds of entries in that list.
+const NAMED_USER: u8 = 2;
+const OWNING_GROUP: u8 = 4;
+
 /// Lets the user of the node use all that a restore or a recovery may have written. Call it also after a refusal, which may have
 /// made locks. Errors are ignored: most of these files are missing, and the node says at its start if it cannot use one.
 pub fn give_files_to_node(data: &Path) {
@@ -38,9 +42,8 @@ fn give_to_node(data: &Path, name: &str) -> io::Result<()> {
     // Only root can give a file away.
     let _ = fchown(&file, Some(folder.uid()), None);
     let _ = fchown(&file, None, Some(folder.gid()));
-    // With an access control list, the group bits of the mode do not say what the group may do. The list names the owner of the
-    // directory only as "the owner", so it fits only a file of that user.
-    if file.metadata()?.uid() == folder.uid() && copy_writers(data, &file).is_ok() {
+    // With an access control list, the group bits of the mode do not say what the group may do.
+    if copy_writers(data, &file).is_ok() {
         return Ok(());
     }
     // The bits that let the group and all others write. The bit before each lets them read.
@@ -49,14 +52,26 @@ fn give_to_node(data: &Path, name: &str) -> io::Result<()> {
 }
 
 /// Gives `file` the access control list of `folder`. Those who may write there may read and write the file, and others nothing.
-fn copy_writers(folder: &Path, file: &File) -> rustix::io::Result<()> {
+fn copy_writers(folder: &Path, file: &File) -> io::Result<()> {
     let mut list = vec![0; ACCESS_LIST_BYTES_MAX];
     let length = getxattr(folder, ACCESS_LIST, &mut list)?;
-    // After a header of four bytes, each entry has eight. The third has the bits to read (4) and to write (2).
+    list.truncate(length);
+    let (of_folder, of_file) = (folder.metadata()?, file.metadata()?);
+    // After a header of four bytes, each entry has eight. The first is its kind. The third has the bits to read (4) and to write (2).
     for entry in list[4..].chunks_exact_mut(8) {
-        entry[2] = if entry[2] & 2 == 0 { 0 } else { 6 };
+        let is_other_group = entry[0] == OWNING_GROUP && of_file.gid() != of_folder.gid();
+        entry[2] = if entry[2] & 2 == 0 || is_other_group {
+            0
+        } else {
+            6
+        };
     }
-    fsetxattr(file, ACCESS_LIST, &list[..length], XattrFlags::empty())
+    // The first entry is for the owner. If the file has another one, the owner of the folder needs an entry with its id.
+    if of_file.uid() != of_folder.uid() {
+        let entry = [[NAMED_USER, 0, 6, 0], of_folder.uid().to_le_bytes()];
+        list.splice(12..12, entry.concat());
+    }
+    Ok(fsetxattr(file, ACCESS_LIST, &list, XattrFlags::empty())?)
 }
 
 #[cfg(test)]
@@ -108,6 +123,18 @@ mod tests {
         let mut found = list([0; 5]);
         getxattr(data.path().join("file"), ACCESS_LIST, &mut found)?;
         assert_eq!(found, list([6, 6, 0, 6, 0]));
+
+        // As for a user who can give the file neither to the owner nor to the group of the directory. Only root can prepare this.
+        if std::os::unix::fs::chown(&data, Some(77), Some(88)).is_ok() {
+            let all_write = list([7, 7, 7, 7, 0]);
+            fsetxattr(File::open(&data)?, ACCESS_LIST, &all_write, flags)?;
+            copy_writers(data.path(), &File::open(data.path().join("file"))?)?;
+            let mut expected = list([6, 6, 0, 6, 0]);
+            expected.splice(12..12, [2, 0, 6, 0, 77, 0, 0, 0]);
+            let mut found = vec![0; expected.len()];
+            getxattr(data.path().join("file"), ACCESS_LIST, &mut found)?;
+            assert_eq!(found, expected);
+        }
         Ok(())
     }
 }
