@@ -65,6 +65,8 @@ impl Transaction<'_> {
         }
         // A store that is being drained stays so after a restart. `heard` is the time of its last message.
         (store.leaving, store.heard) = (before.leaving, self.date);
+        // It may die before its first report.
+        store.has_aside = before.has_aside;
         self.put(&key, &store)?;
         let (start, index) = (store.start, self.index.clone());
         Ok(Reply::Started(Started { start, index }))

@@ -25,6 +25,10 @@ const ONLY_ASIDE: &str = "the cluster has no files, but some disks have old file
     the disks, and restore a snapshot or run `defish rescue`: see \"Backup\" in the guide of DeFiSh. If nobody needs these files, \
     delete them";
 
+/// Why a store with [`Store::has_aside`] must stay.
+const HAS_ASIDE: &str = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
+    and then delete them from that folder. The node notices that within seconds";
+
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
@@ -34,7 +38,7 @@ const ONE_HOLDER: &str = "some files have only one holder. If the number of copi
     copy may be damaged, too: look for `check this disk` in the logs of the nodes, and write again what cannot be read";
 
 /// The warning while the index counts on copies of a store that is off the list. All nodes may answer, and look well.
-pub const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node \
+const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node \
     until this warning ends";
 
 /// The warning about a store that is [`Store::failing`].
@@ -226,6 +230,32 @@ impl Health {
         }
     }
 
+    /// Why the disk of a store may still be needed, although the log counts no copy on it.
+    pub fn reasons_to_keep_disk(&self, has_aside: bool) -> Vec<&'static str> {
+        // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
+        let is_shown = |warning: &&str| self.look.iter().any(|it| it == warning);
+        let warnings = [UNREADABLE, DAMAGED, REPLACED, ONE_HOLDER].into_iter();
+        let warnings = warnings.filter(is_shown);
+        warnings.chain(has_aside.then_some(HAS_ASIDE)).collect()
+    }
+
+    /// A store that must compare its disk with the log before the store `leaving` may go. After a restore, the leaving one may have
+    /// copies that the log does not know yet, and that their recorded holders lack.
+    pub fn awaited_by_leave(&self, leaving: u64) -> Option<&StoreHealth> {
+        let matters = |it: &&StoreHealth| !it.is_away && (it.copies > 0 || it.store == leaving);
+        self.stores
+            .iter()
+            .filter(matters)
+            .find(|it| it.is_comparing)
+    }
+
+    /// Whether a store has left, and nothing on its disk is needed.
+    pub fn can_be_stopped(&self, store: &StoreHealth) -> bool {
+        store.has_left()
+            && self.awaited_by_leave(store.store).is_none()
+            && self.reasons_to_keep_disk(store.has_aside).is_empty()
+    }
+
     /// Formats the health of the file store as gauges in Prometheus' text format. A *store* is a node's folder of file bytes.
     pub fn metrics(&self) -> String {
         let (short, begins) = (self.copies_short, self.repair_begins_s);
@@ -342,7 +372,7 @@ fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
 }
 
 impl StoreHealth {
-    /// Nobody needs it any more.
+    /// It leaves, and the log counts no copy on it.
     pub fn has_left(&self) -> bool {
         self.is_leaving && self.copies == 0
     }
@@ -455,6 +485,37 @@ mod tests {
         assert_eq!(health.look.len(), 1, "{:?}", health.look);
         assert!(health.metrics().contains("\ndefish_stores_away 1\n"));
         assert!(!health.metrics().contains("whole_seconds"), "two are left");
+    }
+
+    #[test]
+    fn a_store_that_has_left_can_be_stopped_only_if_its_disk_is_not_needed() {
+        type Change = fn(&mut model::Index, &mut Store);
+        let cases: [(Change, usize, bool); 6] = [
+            (|_, _| (), 0, true),
+            (|_, store| store.compared = false, 0, false),
+            (|_, store| store.has_aside = true, 1, false),
+            (|index, _| index.on_one = 1, 1, false),
+            (|index, _| index.damaged = 1, 1, false),
+            (
+                |index, it| (index.damaged, it.has_aside) = (1, true),
+                2,
+                false,
+            ),
+        ];
+        for (number, (change, reasons, can_be_stopped)) in cases.into_iter().enumerate() {
+            let (mut index, mut stores) = five(&[]);
+            index.held.remove(&1);
+            stores[0].leaving = true;
+            change(&mut index, &mut stores[0]);
+            let health = Health::at(0, &index, &stores);
+            let left = &health.stores[0];
+            let found = health.reasons_to_keep_disk(left.has_aside).len();
+            assert_eq!(
+                (found, health.can_be_stopped(left)),
+                (reasons, can_be_stopped),
+                "case {number}"
+            );
+        }
     }
 
     #[test]

@@ -536,9 +536,11 @@ fn a_leave_does_not_succeed_while_the_disk_may_be_needed() {
     std::fs::write(folder.join("aside/1"), "old").unwrap();
     await_status(&files, "files/aside", true);
     assert!(why_not(&files).contains("files/aside"));
+    await_status(&files, "keep it until defish leave succeeds", true);
     std::fs::remove_file(folder.join("aside/1")).unwrap();
     await_status(&files, "files/aside", false);
     files.says(1, &["leave", "n3"]);
+    await_status(&files, "it can be stopped", true);
     files.says(1, &["leave", "n3", "--undo"]);
 
     // The node starts before its disk is mounted. That disk has the last good copy.

@@ -277,6 +277,9 @@ fn parts_aside(log: &mut History) {
         (report.by, report.turn, report.has_aside) = (by, turn, true);
         log.order(0, Order::Report(report.clone()));
     }
+    started(log, 9);
+    let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, 9));
+    assert!(record.unwrap().unwrap().has_aside, "after a restart");
 }
 
 /// Another node takes the address of a store that leaves. From version 1005 on, that store still leaves when it starts again.

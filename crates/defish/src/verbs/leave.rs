@@ -9,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Index, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{DAMAGED, Health, REPLACED, StoreHealth, UNREADABLE};
+use crate::health::{DAMAGED, Health, StoreHealth, UNREADABLE};
 use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
@@ -70,16 +70,12 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             output::complain(warning);
         }
     };
-    let (is_away, doubt) = loop {
+    let mut has_aside = found.has_aside;
+    let (is_away, doubts) = loop {
         let health = Health::query(index).await.map_err(still_leaving)?;
-        // After a restore, this disk may have copies that the log does not know yet, and that their recorded holders lack.
-        let matters = |it: &&StoreHealth| !it.is_away && (it.copies > 0 || it.store == store);
-        let comparing = health
-            .stores
-            .iter()
-            .filter(matters)
-            .find(|it| it.is_comparing);
-        match health.stores.iter().find(|it| it.store == store) {
+        let listed = health.stores.iter().find(|it| it.store == store);
+        has_aside = listed.map_or(has_aside, |it| it.has_aside);
+        match listed {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
                 obstacles(&health).for_each(&mut tell_once);
@@ -87,19 +83,14 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             }
             Some(it)
                 if !it.is_away
-                    && let Some(late) = comparing =>
+                    && let Some(late) = health.awaited_by_leave(store) =>
             {
                 tell_once(format!(
                     "waiting until {} has compared its disk with the log",
                     late.node
                 ));
             }
-            Some(drained) => {
-                break (
-                    drained.is_away,
-                    reason_to_keep_disk(&health, drained.has_aside),
-                );
-            }
+            Some(drained) => break (drained.is_away, health.reasons_to_keep_disk(has_aside)),
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
                 let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
@@ -110,7 +101,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 }
                 let counts = index.query::<Index>(Question::Status(())).await;
                 if !counts.map_err(still_leaving)?.held.contains_key(&store) {
-                    break (true, reason_to_keep_disk(&health, false));
+                    break (true, health.reasons_to_keep_disk(has_aside));
                 }
                 tell_once(format!(
                     "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
@@ -130,7 +121,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Err(error) if error.to_string().contains("no such store") => {}
             forgotten => drop(forgotten.map_err(still_leaving)?),
         }
-        if let Some(doubt) = doubt {
+        for doubt in doubts {
             output::complain(format_args!(
                 "if you have the disk of {node}, keep it: {doubt}"
             ));
@@ -141,7 +132,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             "{node} is off the list of stores. {warning}"
         )?);
     }
-    if let Some(doubt) = doubt {
+    if let Some(doubt) = doubts.first() {
         bail!(
             "{node} takes no more files, but keep its disk, and let it run. Solve this problem, and run this command again: {doubt}"
         );
@@ -153,16 +144,6 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
          again when `defish status` tells you to"
     )?;
     Ok(())
-}
-
-/// Why the disk of a drained store may still be needed, although the log counts no copy on it.
-fn reason_to_keep_disk(health: &Health, has_aside: bool) -> Option<&'static str> {
-    // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
-    let is_shown = |warning: &&str| health.look.iter().any(|it| it == warning);
-    let warning = [UNREADABLE, DAMAGED, REPLACED].into_iter().find(is_shown);
-    let aside = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, and then \
-                 delete them from that folder. The node notices that within seconds";
-    warning.or(has_aside.then_some(aside))
 }
 
 /// Why other stores may be unable to take over the copies of one that leaves, or may do it late.

@@ -44,7 +44,8 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
             true if store.has_left() => ", has left: defish leave takes it off this list",
             true if store.is_leaving => ", does not answer, and leaves",
             true => ", does not answer",
-            false if store.has_left() => ", has left: it can be stopped",
+            false if health.can_be_stopped(store) => ", has left: it can be stopped",
+            false if store.has_left() => ", leaves: keep it until defish leave succeeds",
             false if store.is_leaving => ", leaves",
             false => "",
         };
