@@ -63,26 +63,20 @@ pub struct AddressBook {
     alive: Mutex<BTreeSet<NodeId>>,
     /// This node, if `member` has reported its address.
     own: Mutex<Option<(NodeId, Known)>>,
+    /// This node, as the disk had it at the start.
+    own_at_start: Option<(NodeId, Known)>,
 }
 
 impl AddressBook {
     /// Reads the addresses that were saved at `path`. If the file is missing or damaged, the book is empty.
     pub fn open(path: &Path) -> AddressBook {
-        let saved = std::fs::read(path).unwrap_or_default();
-        let lines: Vec<Line> = serde_json::from_slice(&saved).unwrap_or_default();
-        let read = |line: Line| {
-            let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
-            let (address, name) = (line.address, line.name);
-            let mut known = Known::at(Address { address, name });
-            known.is_expelled = line.is_expelled;
-            Some((node, known))
-        };
         AddressBook {
             path: Some(path.to_owned()),
-            by_node: Mutex::new(lines.into_iter().take(MAX_PEERS).filter_map(read).collect()),
+            by_node: Mutex::new(read_json(path).collect()),
             must_save: AtomicBool::new(false),
             alive: Mutex::default(),
             own: Mutex::default(),
+            own_at_start: read_json(&path.with_file_name(OWN_ADDRESS_FILE)).next(),
         }
     }
 
@@ -100,7 +94,8 @@ impl AddressBook {
     pub fn set_own(&self, node: NodeId, address: Address) {
         let own = (node, Known::at(address));
         let before = locked(&self.own).replace(own.clone());
-        self.must_save.fetch_or(before != Some(own), SeqCst);
+        let before = before.as_ref().or(self.own_at_start.as_ref());
+        self.must_save.fetch_or(before != Some(&own), SeqCst);
     }
 
     pub fn get(&self, node: NodeId) -> Option<Address> {
@@ -223,6 +218,19 @@ impl AddressBook {
     }
 }
 
+/// Reads what [`write_json`] has written. A missing or damaged file has no nodes.
+fn read_json(path: &Path) -> impl Iterator<Item = (NodeId, Known)> {
+    let saved = std::fs::read(path).unwrap_or_default();
+    let lines: Vec<Line> = serde_json::from_slice(&saved).unwrap_or_default();
+    lines.into_iter().take(MAX_PEERS).filter_map(|line| {
+        let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
+        let (address, name) = (line.address, line.name);
+        let mut known = Known::at(Address { address, name });
+        known.is_expelled = line.is_expelled;
+        Some((node, known))
+    })
+}
+
 /// Writes another file and renames it, so that no reader sees half a file.
 fn write_json(path: &Path, nodes: impl IntoIterator<Item = (NodeId, Known)>) -> io::Result<()> {
     let lines = Vec::from_iter(nodes.into_iter().map(|(node, known)| Line {
@@ -325,6 +333,18 @@ mod tests {
         book.notice(NodeId(1), elsewhere);
         let seen = SocketAddr::from(([127, 0, 0, 9], 7));
         assert_eq!(book.all_of(NodeId(1)), [told, seen], "its port is known");
+    }
+
+    #[test]
+    fn the_own_address_is_saved_only_when_it_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        let is_saved = [1, 1, 2].map(|port| {
+            let book = AddressBook::open(&directory.path().join("addresses"));
+            assert_eq!((book.own_ip(), book.nodes()), (None, Vec::new()));
+            book.set_own(NodeId(1), at(port, "n1"));
+            saves(&book)
+        });
+        assert_eq!(is_saved, [true, false, true]);
     }
 
     #[test]
