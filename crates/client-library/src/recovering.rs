@@ -369,18 +369,10 @@ impl Survivors {
         let best_log = best_node.and_then(|node| self.logs.get(&node));
         let members = best_log.into_iter().flat_map(|log| &log.reply.members);
         let seen = || self.logs.values().flat_map(|log| &log.reply.node);
-        let failure_of = |node: &NodeReference| self.unanswered.get(&address_of(node)?);
-        // If a node runs where the stopped one was, the directory may be only a copy of it.
-        let may_be_original = |node: &NodeReference| {
-            let runs = failure_of(node).is_some_and(|it| it.is_denial() || is_too_old(it));
-            runs && self.stopped.is_some() && node.node_id == wire::id_bytes(self.source.0)
-        };
-        let is_unseen = |node: &&NodeReference| {
-            may_be_original(node) || seen().all(|it| it.node_id != node.node_id)
-        };
+        let is_unseen = |node: &&NodeReference| seen().all(|it| it.node_id != node.node_id);
         let in_words = |node: &NodeReference| {
             let is_taken = |address| self.logs.values().any(|log| log.address == Some(address));
-            let failure = failure_of(node);
+            let failure = address_of(node).and_then(|address| self.unanswered.get(&address));
             let reason = match failure {
                 Some(it) if it.is_denial() => {
                     format!("it runs, and this client cannot ask it: {}", it.reason())
@@ -533,6 +525,7 @@ impl Survivors {
         }
         self.check_no_other_recovery()?;
         self.check_no_unseen_node_runs()?;
+        self.check_no_original_runs()?;
         // Checks the remaining two conditions: no majority is left, and no log is better than the source's.
         match may_begin(self.source, &self.survivors()) {
             Ok(()) => Ok(()),
@@ -603,6 +596,24 @@ impl Survivors {
             return refuse(format!(
                 "the log of {name} may be better, and nobody can tell: {reason}. Put that right, or switch {name} off"
             ));
+        }
+        Ok(())
+    }
+
+    /// Refuses a recovery from a data directory if a node runs at its last address, and does not describe its log. The directory may
+    /// be a copy of that node.
+    fn check_no_original_runs(&self) -> Result<(), ClientError> {
+        if self.stopped.is_some()
+            && let Some(address) = self.source().reply.node.as_ref().and_then(address_of)
+            && let Some(failure) = self.unanswered.get(&address)
+            && (failure.is_denial() || is_too_old(failure))
+        {
+            let reason = printable(&failure.reason());
+            return Err(ClientError::NoRecovery(format!(
+                "a node runs at {address}, the last address of this directory, and this client cannot ask it: {reason}. If the \
+                 directory is a copy of that node, that one may have newer writes. Nothing was changed. Put that right, or switch off \
+                 what runs there"
+            )));
         }
         Ok(())
     }
