@@ -65,7 +65,7 @@ impl Transaction<'_> {
         }
         // A store that is being drained stays so after a restart. `heard` is the time of its last message.
         (store.leaving, store.heard) = (before.leaving, self.date);
-        // It may die before its first report.
+        // Keep the last known value: the store may die before it reports again, and `defish leave` must still warn of these files.
         store.has_aside = before.has_aside;
         self.put(&key, &store)?;
         let (start, index) = (store.start, self.index.clone());

@@ -70,6 +70,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             output::complain(warning);
         }
     };
+    // The last known value: the store may come off the list during the wait.
     let mut has_aside = found.has_aside;
     let (is_away, doubts) = loop {
         let health = Health::query(index).await.map_err(still_leaving)?;

@@ -57,7 +57,7 @@ fn copy_writers(folder: &Path, file: &File) -> io::Result<()> {
     let length = getxattr(folder, ACCESS_LIST, &mut list)?;
     list.truncate(length);
     let (of_folder, of_file) = (folder.metadata()?, file.metadata()?);
-    // After a header of four bytes, each entry has eight. The first is its kind. The third has the bits to read (4) and to write (2).
+    // A header of four bytes is followed by entries of eight. Byte 0 is the kind, and byte 2 has the bits to read (4) and write (2).
     for entry in list[4..].chunks_exact_mut(8) {
         let is_other_group = entry[0] == OWNING_GROUP && of_file.gid() != of_folder.gid();
         entry[2] = if entry[2] & 2 == 0 || is_other_group {
@@ -66,7 +66,7 @@ fn copy_writers(folder: &Path, file: &File) -> io::Result<()> {
             6
         };
     }
-    // The first entry is for the owner. If the file has another one, the owner of the folder needs an entry with its id.
+    // The first entry applies to the owner of the file. If another user owns the folder, add an entry for that user after it.
     if of_file.uid() != of_folder.uid() {
         let entry = [[NAMED_USER, 0, 6, 0], of_folder.uid().to_le_bytes()];
         list.splice(12..12, entry.concat());

@@ -63,7 +63,7 @@ pub struct AddressBook {
     alive: Mutex<BTreeSet<NodeId>>,
     /// This node, if `member` has reported its address.
     own: Mutex<Option<(NodeId, Known)>>,
-    /// This node, as the disk had it at the start.
+    /// The saved address of this node. It may be outdated, so it is used only to avoid saving the same address again.
     own_at_start: Option<(NodeId, Known)>,
 }
 
@@ -210,7 +210,7 @@ impl AddressBook {
         };
         let (others, own) = (locked(&self.by_node).clone(), locked(&self.own).clone());
         let mut saved = write_json(path, others);
-        // It has a file of its own, because earlier versions take each line of the other file for another node.
+        // The address of this node has a separate file, because earlier versions treat each line of the first file as another node.
         if saved.is_ok() && own.is_some() {
             saved = write_json(&path.with_file_name(OWN_ADDRESS_FILE), own);
         }
