@@ -14,10 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::recovery::{Objection, Survivor, best, may_begin};
 use raft_core::{ClusterId, Configuration, NodeId, Position};
+use raft_disk::addresses::{self, ADDRESSES_FILE, OWN_ADDRESS_FILE};
 use raft_disk::recovery::Stage;
 use raft_disk::stopped::Stopped;
-use raft_disk::{ADDRESSES_FILE, KEEP_FILES, OWN_ADDRESS_FILE, QUARANTINE_FILE, REPLAY_FILE};
-use serde::Deserialize;
+use raft_disk::{KEEP_FILES, QUARANTINE_FILE, REPLAY_FILE};
 use tokio::time::{Instant, sleep, timeout};
 use wire::raft::{ErrorKind, NodeReference, RecoverReply, RecoverRequest, RecoverStep};
 
@@ -69,14 +69,6 @@ struct NodeLog {
     survivor: Survivor,
 }
 
-/// The address of a node, as the folder of a log has it.
-#[derive(Clone, Default, Deserialize)]
-struct KnownAddress {
-    node_id: String,
-    address: String,
-    name: String,
-}
-
 impl NodeLog {
     /// For a disaster recovery: parses the `reply` in which the running node at `address` describes its log. Returns the node's
     /// id and the description. `None`: a field of the reply is missing or malformed.
@@ -104,14 +96,13 @@ impl NodeLog {
     /// that the node would have sent, so that the other code can treat running and stopped nodes alike.
     fn of_stopped(stopped: &Stopped) -> NodeLog {
         // The log has only the ids of the members. The daemon keeps their names and addresses in these files.
-        let read = |name: &&str| {
-            let file = std::fs::read(Path::new(&stopped.path()).join(name)).unwrap_or_default();
-            serde_json::from_slice::<Vec<KnownAddress>>(&file).unwrap_or_default()
-        };
-        let known = Vec::from_iter([ADDRESSES_FILE, OWN_ADDRESS_FILE].iter().flat_map(read));
+        let read = |name: &&str| addresses::read(&Path::new(&stopped.path()).join(name));
+        let known = BTreeMap::from_iter([ADDRESSES_FILE, OWN_ADDRESS_FILE].iter().flat_map(read));
         let reference = |node: NodeId| {
-            let known = known.iter().find(|known| known.node_id == node.to_string());
-            let KnownAddress { name, address, .. } = known.cloned().unwrap_or_default();
+            let known = known
+                .get(&node)
+                .map(|it| (it.name.clone(), it.address.to_string()));
+            let (name, address) = known.unwrap_or_default();
             NodeReference {
                 node_id: wire::id_bytes(node.0),
                 name,

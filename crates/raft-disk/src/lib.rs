@@ -45,6 +45,7 @@
 //! | [`DamagedLog`] | what a damaged log lacks, and how it is put back |
 //! | [`Saving`], [`restore`] | a snapshot's file outside of any node; a node that begins with one |
 //! | [`recovery`], [`stopped`] | what a node has promised to a recovery, when most machines of a cluster are gone; the log of one that does not run |
+//! | [`addresses`] | where the nodes were last seen |
 //! | [`Identity`] | node id, cluster, boot counter |
 //! | [`receipts`] | what this node has told others of its disk, and they have told it |
 //! | [`witness`] | how far a node has voted and acknowledged, written down outside of its folder |
@@ -193,6 +194,7 @@
 //! is. Damage in the middle of a snapshot is noticed only when somebody reads it. A snapshot is always sent as a
 //! whole, even to a node that has an older one.
 
+pub mod addresses;
 mod catalog;
 mod damaged_log;
 mod disk;
@@ -244,12 +246,6 @@ pub const QUARANTINE_FILE: &str = "astray";
 
 /// Like [`QUARANTINE_FILE`], while a replay has given other results than the first run, and no other node has confirmed the new state.
 pub const REPLAY_FILE: &str = "replay-differs";
-
-/// The file in the folder of the log that has the last known addresses of the other nodes.
-pub const ADDRESSES_FILE: &str = "addresses";
-
-/// Like [`ADDRESSES_FILE`], for the node itself. Earlier versions have not written it.
-pub const OWN_ADDRESS_FILE: &str = "own-address";
 
 /// The end of each message that tells an operator to empty or delete a data directory. The folder `files` may have the last copy of a file.
 /// The log and the state come back from other nodes, but a node cannot always know whether any other one has them.

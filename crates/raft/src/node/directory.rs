@@ -26,7 +26,12 @@ pub const WITNESS_FOLDER: &str = "member";
 
 /// The addresses of the other nodes, as saved when `raft` last ran here.
 pub fn addresses(config: &Config) -> AddressBook {
-    AddressBook::open(&config.data_dir.join(FOLDER).join(raft_disk::ADDRESSES_FILE))
+    AddressBook::open(
+        &config
+            .data_dir
+            .join(FOLDER)
+            .join(raft_disk::addresses::ADDRESSES_FILE),
+    )
 }
 
 /// The folder of this daemon, locked.

@@ -11,8 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use raft_core::{Configuration, NodeId};
-use raft_disk::OWN_ADDRESS_FILE;
-use serde::{Deserialize, Serialize};
+use raft_disk::addresses::{self, OWN_ADDRESS_FILE, SavedAddress};
 
 use crate::limits::MAX_PEERS;
 use crate::locked;
@@ -44,15 +43,6 @@ impl Known {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct Line {
-    node_id: String,
-    address: SocketAddr,
-    name: String,
-    #[serde(default)]
-    is_expelled: bool,
-}
-
 pub struct AddressBook {
     /// None: the addresses are not saved.
     path: Option<PathBuf>,
@@ -72,11 +62,11 @@ impl AddressBook {
     pub fn open(path: &Path) -> AddressBook {
         AddressBook {
             path: Some(path.to_owned()),
-            by_node: Mutex::new(read_json(path).collect()),
+            by_node: Mutex::new(read_file(path).collect()),
             must_save: AtomicBool::new(false),
             alive: Mutex::default(),
             own: Mutex::default(),
-            own_at_start: read_json(&path.with_file_name(OWN_ADDRESS_FILE)).next(),
+            own_at_start: read_file(&path.with_file_name(OWN_ADDRESS_FILE)).next(),
         }
     }
 
@@ -209,39 +199,31 @@ impl AddressBook {
             return Ok(());
         };
         let (others, own) = (locked(&self.by_node).clone(), locked(&self.own).clone());
-        let mut saved = write_json(path, others);
+        let mut saved = write_file(path, others);
         // The address of this node has a separate file, because earlier versions treat each line of the first file as another node.
         if saved.is_ok() && own.is_some() {
-            saved = write_json(&path.with_file_name(OWN_ADDRESS_FILE), own);
+            saved = write_file(&path.with_file_name(OWN_ADDRESS_FILE), own);
         }
         saved.inspect_err(|_| self.must_save.store(true, SeqCst))
     }
 }
 
-/// Reads what [`write_json`] has written. A missing or damaged file has no nodes.
-fn read_json(path: &Path) -> impl Iterator<Item = (NodeId, Known)> {
-    let saved = std::fs::read(path).unwrap_or_default();
-    let lines: Vec<Line> = serde_json::from_slice(&saved).unwrap_or_default();
-    lines.into_iter().take(MAX_PEERS).filter_map(|line| {
-        let node = NodeId(u128::from_str_radix(&line.node_id, 16).ok()?);
-        let (address, name) = (line.address, line.name);
+fn read_file(path: &Path) -> impl Iterator<Item = (NodeId, Known)> {
+    addresses::read(path).take(MAX_PEERS).map(|(node, saved)| {
+        let (address, name) = (saved.address, saved.name);
         let mut known = Known::at(Address { address, name });
-        known.is_expelled = line.is_expelled;
-        Some((node, known))
+        known.is_expelled = saved.is_expelled;
+        (node, known)
     })
 }
 
-/// Writes another file and renames it, so that no reader sees half a file.
-fn write_json(path: &Path, nodes: impl IntoIterator<Item = (NodeId, Known)>) -> io::Result<()> {
-    let lines = Vec::from_iter(nodes.into_iter().map(|(node, known)| Line {
-        node_id: node.to_string(),
+fn write_file(path: &Path, nodes: impl IntoIterator<Item = (NodeId, Known)>) -> io::Result<()> {
+    let saved = |known: Known| SavedAddress {
         address: known.address.address,
         name: known.address.name,
         is_expelled: known.is_expelled,
-    }));
-    let temp_path = path.with_extension("next");
-    std::fs::write(&temp_path, serde_json::to_vec_pretty(&lines)?)?;
-    std::fs::rename(&temp_path, path)
+    };
+    addresses::write(path, nodes.into_iter().map(|(node, it)| (node, saved(it))))
 }
 
 #[cfg(test)]
