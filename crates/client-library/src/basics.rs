@@ -1,11 +1,11 @@
 //! What all parts use: ids, sentences, lists and times as people read and write them, deadlines, and locks.
 
 use std::fmt::Debug;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 pub use wire::hex;
+pub(crate) use wire::task::locked;
 
 /// How many things a sentence lists.
 const LISTED_MAX: usize = 5;
@@ -50,11 +50,6 @@ pub fn label_of(kind: impl Debug) -> String {
         label.push(letter.to_ascii_lowercase());
     }
     label
-}
-
-/// Locks `mutex`, also when a holder has panicked: each holder makes a single change, so the value is whole.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The time that is left.

@@ -29,13 +29,13 @@ mod verbs;
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::{CommandFactory as _, Parser};
 use defish_core::keeper::Pace;
 use raft_client::shell_files;
+use wire::task::locked;
 
 /// A file store over all nodes, which speaks S3.
 ///
@@ -55,11 +55,6 @@ struct CommandLine {
 }
 
 const FAILED: u8 = 1;
-
-/// Locks `mutex`, also when a holder has panicked: each holder makes a single change, so the value is whole.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Bytes as hexadecimal digits.
 fn hex(bytes: impl AsRef<[u8]>) -> String {

@@ -54,9 +54,8 @@
 #![allow(rustdoc::private_intra_doc_links)] // This page is for readers of the sources.
 
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use wire::task::JoinHandle;
+use wire::task::{JoinHandle, locked};
 
 pub use server::run;
 pub use shared::Ending;
@@ -139,12 +138,6 @@ mod net;
 mod out_of_service;
 mod server;
 mod shared;
-
-/// Locks `mutex`, also when a holder has panicked: every critical section of this crate is a single assignment or
-/// insertion, so the value is whole.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Waits for work on another thread. Its error, or its panic, becomes a sentence.
 async fn joined<T: 'static, E: Display + 'static>(

@@ -1,7 +1,8 @@
 //! The code of a state machine's author may panic, and this crate must go on.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub(crate) use wire::task::locked;
 
 /// Runs `work`. If it panics, the error is the message of the panic.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
@@ -12,9 +13,4 @@ fn message_of(panic: &(dyn std::any::Any + Send)) -> String {
     let message = panic.downcast_ref::<&str>().copied();
     let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     message.unwrap_or("without a message").to_owned()
-}
-
-/// Also takes the lock after a panic of its holder: nothing that is behind these locks can be left half-way.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryFutureExt as _};
@@ -169,8 +169,7 @@ impl Calls {
 
     /// The way into the stream, which is opened if there is none.
     fn queue(&self) -> mpsc::Sender<QueuedRequest> {
-        let stream = self.shared.stream.lock();
-        let mut stream = stream.unwrap_or_else(PoisonError::into_inner);
+        let mut stream = crate::task::locked(&self.shared.stream);
         if let Some((requests, _)) = &*stream
             && !requests.is_closed()
         {

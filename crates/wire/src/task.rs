@@ -6,6 +6,7 @@
 use std::any::Any;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use futures::FutureExt as _;
@@ -17,6 +18,11 @@ type AnyResult = Box<dyn Any + Send>;
 /// Waits for the result of a task. If this is dropped, the task goes on.
 #[derive(Debug)]
 pub struct JoinHandle<T>(tokio::task::JoinHandle<AnyResult>, PhantomData<fn() -> T>);
+
+/// Locks `mutex`, also if a task has panicked while it held the lock. So no holder may leave the value half changed.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Runs a future beside its caller.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {

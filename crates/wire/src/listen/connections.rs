@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::descriptors;
 use super::settings::{GIVING_WAY, IDLE_BETWEEN_REQUESTS, LOG_REPEAT_INTERVAL, Limits, Protocol};
+use crate::task::locked;
 use crate::tls::{Identity, Speaker};
 
 /// See [`Port::set_buffer_bytes`].
@@ -168,10 +169,6 @@ pub struct Call {
 pub struct Held {
     connection: Arc<Connection>,
     bytes: usize,
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Which addresses count as one: an IPv6 caller usually has a whole /64 network.

@@ -11,8 +11,9 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use super::connections::{Call, Reason, locked};
+use super::connections::{Call, Reason};
 use super::settings::IDLE_IN_QUEUE;
+use crate::task::locked;
 
 /// How often a call that waits looks for a spare turn, and for a transfer that stands still.
 const LOOK_PAUSE: Duration = Duration::from_millis(500);
