@@ -79,8 +79,8 @@ pub(crate) struct ServiceState {
     /// Why the machine may not be used any more; never cleared.
     failed: watch::Sender<Option<StorageError>>,
     unsynced: watch::Sender<Unsynced>,
-    /// Held by the one sync that runs.
-    syncing: Mutex<()>,
+    /// Held by the one sync that runs. The value says whether the last one had no room.
+    syncing: Mutex<bool>,
     /// A permit for each thread that answers queries.
     pub query_threads: Arc<Semaphore>,
     /// A permit for each of these threads whose caller still waits.
@@ -133,7 +133,7 @@ impl Service {
             // A fatal storage error; how much is not on disk yet; and the lock that allows one sync at a time.
             failed: watch::Sender::new(None),
             unsynced: watch::Sender::new(Unsynced::Nothing),
-            syncing: Mutex::new(()),
+            syncing: Mutex::new(false),
             query_threads: Arc::new(Semaphore::new(MAX_QUERY_THREADS)),
             queries_running: Semaphore::new(MAX_QUERIES),
             queries_admitted: Arc::new(Semaphore::new(MAX_WAITING_QUERIES)),
@@ -217,11 +217,21 @@ impl Service {
 
     /// Waits until no other sync runs, and then syncs to disk what the state machine has committed so far. Returns `Some` with a
     /// message if the disk is too full for that, and `None` on success.
-    ///
+    async fn sync_exclusively(self) -> Result<Option<String>, Status> {
+        let mut had_no_room = self.shared.syncing.lock().await;
+        let no_room = self.sync_commits().await?;
+        if let (false, Some(why)) = (*had_no_room, &no_room) {
+            warn!(
+                "[STATEMACHINE] the latest changes stay in memory until there is room for them: {why}"
+            );
+        }
+        *had_no_room = no_room.is_some();
+        Ok(no_room)
+    }
+
     /// The engine, which applies batches of log entries, is locked only twice and briefly: to ask which commits are unsynced, and to
     /// mark them as synced. During the slow sync in between, further batches can be applied.
-    async fn sync_exclusively(self) -> Result<Option<String>, Status> {
-        let _syncing = self.shared.syncing.lock().await;
+    async fn sync_commits(&self) -> Result<Option<String>, Status> {
         let engine = self.shared.engine.clone().lock_owned().await;
         // The machine may have failed while this waited.
         self.check_not_failed()?;
@@ -360,6 +370,16 @@ impl Service {
         }
     }
 
+    /// Backpressure, while too many commits are only in memory: waits for the running sync. If the last sync had no room, another one
+    /// must succeed. A quota can refuse each sync while the disk shows room, and further batches would fill the memory.
+    async fn wait_for_sync(&self) -> Result<(), Status> {
+        let had_no_room = *self.shared.syncing.lock().await;
+        if had_no_room && let Some(why) = self.sync().await? {
+            return Err(Refusal::NoRoom(why).into());
+        }
+        Ok(())
+    }
+
     /// Handles a batch of committed log entries from the Raft daemon: validates it, waits for the lock of the engine, applies the
     /// batch to the state machine, and returns the outcomes. A small batch runs on this async thread if the machine says that it will
     /// not block (`is_quick`), which saves a thread switch. Other batches run on a blocking thread.
@@ -373,10 +393,8 @@ impl Service {
         let (epoch, nonce) = (batch.epoch, self.shared.nonce);
         let began = Instant::now();
         if *self.shared.unsynced.borrow() == Unsynced::TooMuch {
-            // Backpressure: too many commits are only in memory. Wait for the running sync, by taking its lock and releasing it at
-            // once.
-            let synced = timeout(EXECUTE_WAIT, self.shared.syncing.lock()).await;
-            drop(synced.map_err(|_| Refusal::Busy)?);
+            let waited = timeout(EXECUTE_WAIT, self.wait_for_sync()).await;
+            waited.map_err(|_| Refusal::Busy)??;
         }
         // Both waits share one time limit, so that the daemon hears "busy" before it gives up the call.
         let wait = EXECUTE_WAIT.saturating_sub(began.elapsed());

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::machines::{Counter, Ledger};
 use crate::served::{
-    BUSY, Client, OUT_OF_ORDER, PATIENCE, STALE_EPOCH, apply, batch, data, execute, handshake,
-    in_epoch, query, refused, started, with_limits,
+    BUSY, Client, NO_ROOM, OUT_OF_ORDER, PATIENCE, STALE_EPOCH, apply, batch, data, execute,
+    handshake, in_epoch, query, refused, started, with_limits,
 };
 use state_machine_sdk::{Limits, ServeError, Volatile};
 use tokio::sync::mpsc;
@@ -116,6 +116,32 @@ async fn batches_go_on_during_a_sync_and_wait_when_too_much_is_unsynced() {
     served.stop().await.unwrap();
     ledger.crash();
     assert_eq!(ledger.state().counter, Counter(5));
+}
+
+#[tokio::test]
+async fn batches_are_refused_while_too_much_waits_for_a_sync_without_room() {
+    let ledger = Ledger::default();
+    let limits = Limits {
+        sync_after: PATIENCE * 2,
+        sync_after_entries: 2,
+        ..Limits::default()
+    };
+    let (served, mut client) = with_limits(ledger.clone(), limits).await;
+    let (deadline, mut index) = (Instant::now() + PATIENCE, 1);
+    ledger.is_over_quota.store(true, Ordering::Relaxed);
+    let refusal = loop {
+        assert!(Instant::now() < deadline, "memory would grow for ever");
+        match execute(&mut client, batch(1, index, &["1"])).await {
+            Ok(_) => index += 1,
+            refusal => break refused(refusal, NO_ROOM),
+        }
+    };
+    assert!(refusal.contains("quota"), "{refusal}");
+    ledger.is_over_quota.store(false, Ordering::Relaxed);
+    apply(&mut client, 1, index, &["1"]).await;
+    served.stop().await.unwrap();
+    ledger.crash();
+    assert_eq!(ledger.state().counter, Counter(index as i64));
 }
 
 /// The daemon keeps its log up to the index that is reported as durable.

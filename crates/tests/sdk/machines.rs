@@ -127,6 +127,8 @@ pub struct Ledger {
     pub gate: Arc<Mutex<()>>,
     /// While a test holds this, a sync does not end.
     pub sync_gate: Arc<Mutex<()>>,
+    /// While this is set, syncs find no room, although the disk shows some.
+    pub is_over_quota: Arc<AtomicBool>,
     /// While a test holds this, the machine does not end to tidy.
     pub tidy_gate: Arc<Mutex<()>>,
     /// How many times the machine still has to tidy.
@@ -234,6 +236,9 @@ impl DurableStateMachine for Ledger {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        if self.is_over_quota.load(Ordering::Relaxed) {
+            return Err(StorageError::no_room("the quota is used up"));
+        }
         let state = self.state();
         let fails = std::mem::take(&mut self.disk.lock().unwrap().fail_next_sync);
         drop(self.sync_gate.lock().unwrap());

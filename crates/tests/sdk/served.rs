@@ -186,6 +186,7 @@ pub const BUSY: Refusal = (Code::Unavailable, "BUSY");
 pub const EPOCH_NOT_LARGER: Refusal = (Code::Aborted, "EPOCH_NOT_LARGER");
 pub const WRONG_FORMAT: Refusal = (Code::FailedPrecondition, "FORMAT");
 pub const MALFORMED: Refusal = (Code::InvalidArgument, "MALFORMED");
+pub const NO_ROOM: Refusal = (Code::ResourceExhausted, "NO_ROOM");
 pub const NO_SNAPSHOTS: Refusal = (Code::Unimplemented, "NO_SNAPSHOTS");
 pub const NO_WATCHES: Refusal = (Code::Unimplemented, "NO_WATCHES");
 pub const OTHER_CLUSTER: Refusal = (Code::FailedPrecondition, "OTHER_CLUSTER");
