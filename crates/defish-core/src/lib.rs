@@ -85,6 +85,10 @@ impl Program for Defish {
         "defish"
     }
 
+    fn is_quick(&self) -> bool {
+        true
+    }
+
     fn version(&self) -> &str {
         env!("CARGO_PKG_VERSION")
     }

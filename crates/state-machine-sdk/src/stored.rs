@@ -115,9 +115,10 @@ pub trait Keys {
 
 /// The keys within a transaction, which sees its own changes.
 ///
-/// All commands of one batch together may change up to 256 MiB. A key that they write several times counts with its last value. With more
-/// the SDK ends, and after its restart gets these entries one by one. A single command that changes more ends the state machine of every
-/// node again and again, until `raft-client skip` leaves it out. If [`Program::wake`] does that, only a corrected program helps.
+/// The changes and outcomes of all commands of one batch may have up to 256 MiB together. A key that they write several times counts with
+/// its last value. With more the SDK ends, and after its restart gets these entries one by one. A single command with more ends the state
+/// machine of every node again and again, until `raft-client skip` leaves it out. If [`Program::wake`] does that, only a corrected program
+/// helps.
 ///
 /// A key has 1 to [`MAX_KEY_BYTES`] bytes, and a value has up to [`MAX_VALUE_BYTES`]. With others, these functions panic. The SDK then
 /// changes nothing, refuses the whole batch, and names the entry. So check that a key from a client is not empty.
@@ -161,6 +162,12 @@ pub trait Program: Send + Sync + 'static {
     /// another name, so backups would not open. Store something new only under a new version: see [`Program::versions`].
     fn snapshot_format(&self) -> &'static str {
         "stored-1"
+    }
+
+    /// Whether each command and each [`Program::wake`] surely takes only a moment. Then small batches run on the thread that serves the
+    /// network, which saves some microseconds. But queries, health checks and SIGTERM then wait for them.
+    fn is_quick(&self) -> bool {
+        false
     }
 
     /// Applies one command. Check it before you change anything: changes stay, also if the outcome is [`Outcome::Rejected`].

@@ -66,6 +66,10 @@ impl Program for KeyValue {
         "key-value"
     }
 
+    fn is_quick(&self) -> bool {
+        true
+    }
+
     fn version(&self) -> &str {
         VERSION
     }

@@ -541,7 +541,7 @@ impl DurableStateMachine for Stored {
     /// A batch changes only memory, and the values that it reads are there, too, or in a file that the system mostly has in memory. With
     /// little room, a batch may have to wait for a sync first.
     fn is_quick(&self) -> bool {
-        check_room(&*self.disk, QUICK_ROOM_BYTES).is_ok()
+        self.program.is_quick() && check_room(&*self.disk, QUICK_ROOM_BYTES).is_ok()
     }
 
     /// Checks by an estimate that the disk has room for a batch of so many log `entries` and `bytes` of commands. If it has not,
@@ -561,7 +561,9 @@ impl DurableStateMachine for Stored {
         // One short step, no more than the oldest file. If that is not enough, the Raft daemon retries the batch, and the next step
         // follows.
         let step = u64::from(self.parts()[0].end()).min(STEP_BYTES);
-        if let Err(error) = write_files(files, |files| self.clean(files, step)) {
+        if let Err(error) = write_files(files, |files| self.clean(files, step))
+            && !error.is_no_room()
+        {
             // The storage is broken. "No room" would make the daemon retry for ever. Accept the batch: its sync fails, and ends the
             // process.
             warn!("[STATEMACHINE] {error}");
@@ -572,13 +574,16 @@ impl DurableStateMachine for Stored {
 
     fn transact(&self, work: &mut TransactionWork<'_>) -> Result<(), StorageError> {
         let state = self.state();
-        // If only a `Reader` has found the damage, the node would look healthy, and fail the same reads for ever.
-        if let Some(error) = state.failed_read.get() {
-            return Err(error.clone());
-        }
+        let failed_read = state.failed_read.clone();
         let frame = Frame::in_buffer(std::mem::take(&mut *locked(&self.buffer)));
         let mut open = OpenTransaction::after(state, frame, &*self.program);
-        if work(&mut open)? == Finish::Commit {
+        let finish = work(&mut open)?;
+        // If the program has ignored a failed read, its changes differ from those of other nodes. If only a `Reader` has found the
+        // damage, the node would look healthy, and fail the same reads for ever.
+        if let Some(error) = failed_read.get() {
+            return Err(error.clone());
+        }
+        if finish == Finish::Commit {
             let (changes, used) = open.finish()?;
             *locked(&self.buffer) = used;
             let bytes = changes.as_ref().map_or(0, Bytes::len);

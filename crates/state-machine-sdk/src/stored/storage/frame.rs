@@ -77,7 +77,7 @@ impl Frame {
         match self.0.len() - HEAD_BYTES - unneeded {
             ..=MAX_BYTES => Ok(()),
             length => Err(StorageError::new(format!(
-                "one batch changes {length} bytes, and {MAX_BYTES} can be stored at once: nothing was written"
+                "the changes and outcomes of one batch have {length} bytes, and {MAX_BYTES} can be stored at once: nothing was written"
             ))),
         }
     }

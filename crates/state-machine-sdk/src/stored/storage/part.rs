@@ -215,7 +215,10 @@ impl Part {
         let (frames, slot) = (self.frames(), location.offset as usize % CACHED_VALUES);
         if let Some((offset, frame)) = frames.waiting.range(..=location.offset).next_back() {
             let begin = (location.offset - offset) as usize;
-            return Ok(frame.slice(begin..begin + length));
+            let value = frame.slice(begin..begin + length);
+            drop(frames);
+            // A slice would keep its whole frame in memory for as long as an event or a reader has it.
+            return Ok(Bytes::copy_from_slice(&value));
         }
         let (offset, cached) = &frames.cached[slot];
         if (*offset, cached.len()) == (location.offset, length) {

@@ -48,15 +48,18 @@ fn open_with_parts_of(disk: &SimDisk, bytes: u64) -> Result<Stored, StorageError
     Ok(store)
 }
 
-fn run(open: &mut dyn Transaction, index: u64, command: &str) -> Outcome {
-    let entry = Entry {
+fn entry(index: u64) -> Entry {
+    Entry {
         index,
         term: 1,
         log_time: Duration::ZERO,
         date: std::time::SystemTime::UNIX_EPOCH,
         version: 2,
-    };
-    open.execute(&entry, command.as_bytes()).unwrap()
+    }
+}
+
+fn run(open: &mut dyn Transaction, index: u64, command: &str) -> Outcome {
+    open.execute(&entry(index), command.as_bytes()).unwrap()
 }
 
 fn commit(store: &Stored, index: u64, command: &str) {
@@ -392,6 +395,27 @@ fn damage_that_only_a_reader_finds_fails_the_next_batch() {
     commit(&store, 2, "PUT b good");
     let found = store.reader().read(|state| state.get(b"a")).unwrap_err();
     assert_eq!(store.transact(&mut |_| Ok(Finish::Commit)), Err(found));
+}
+
+#[test]
+fn a_batch_that_ignores_a_failed_read_is_not_committed() {
+    let store = with_damaged_value();
+    let mut careless = |open: &mut dyn Transaction| {
+        open.execute(&entry(2), b"INCR a").unwrap_err();
+        run(open, 3, "PUT b wrong");
+        Ok(Finish::Commit)
+    };
+    let error = store.transact(&mut careless).unwrap_err();
+    assert!(names_the_damage(&error, "part-1"), "{error}");
+    assert_eq!(store.reader().read(|state| state.get(b"b")), Ok(None));
+}
+
+#[test]
+fn a_value_that_is_read_before_its_sync_does_not_share_the_memory_of_its_batch() {
+    let store = open(&SimDisk::new(1)).unwrap();
+    commit(&store, 1, "PUT a small");
+    let value = store.reader().read(|state| state.get(b"a"));
+    assert!(value.unwrap().unwrap().is_unique());
 }
 
 #[test]

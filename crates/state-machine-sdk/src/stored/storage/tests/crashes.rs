@@ -284,23 +284,33 @@ fn whatever_the_disk_refuses_a_crash_leaves_one_commit_that_was_synced_or_later(
 
 /// The SDK takes an error of `room_for` for a full disk, and waits. Only a sync that fails ends the process.
 #[test]
-fn a_write_that_fails_while_room_is_made_fails_the_next_sync() {
-    let disk = SimDisk::new(1);
-    let store = open_with_parts_of(&disk, 10_000).unwrap();
-    let value = "v".repeat(1000);
-    for index in 1..=100 {
-        commit(&store, index, &format!("PUT key-{} {value}", index % 50));
+fn a_batch_without_room_is_accepted_only_if_the_next_sync_fails() {
+    let is_broken = |error, after| {
+        let disk = SimDisk::new(1);
+        let store = open_with_parts_of(&disk, 10_000).unwrap();
+        let value = "v".repeat(1000);
+        for index in 1..=100 {
+            // Each file keeps some values that are needed, so cleaning must copy.
+            let key = if index % 5 == 0 { index } else { 0 };
+            commit(&store, index, &format!("PUT key-{key} {value}"));
+        }
+        store.sync().unwrap();
+        disk.inject(Fault {
+            operation: Operation::Write,
+            after,
+            error,
+            written: 0,
+        });
+        disk.set_capacity(Some(disk.used() + 25_000));
+        let is_accepted = store.room_for(1, 1_000_000).is_ok();
+        disk.clear_faults();
+        assert_eq!(is_accepted, store.sync().is_err(), "{error}, {after}");
+        is_accepted
+    };
+    for after in 0..4 {
+        is_broken(ErrorKind::StorageFull, after);
     }
-    store.sync().unwrap();
-    disk.set_capacity(Some(disk.used() + 25_000));
-    disk.inject(Fault {
-        operation: Operation::Write,
-        after: 0,
-        error: ErrorKind::Other,
-        written: 0,
-    });
-    store.room_for(1, 10_000).unwrap();
-    store.sync().unwrap_err();
+    assert!(is_broken(ErrorKind::Other, 0));
 }
 
 /// The cleaning makes the second file, and finds the disk full. Then a sync lists both files.

@@ -273,6 +273,12 @@ fn a_reader_sees_whole_commits_while_others_follow() {
     });
 }
 
+/// A command that hangs there would keep the process from answering queries, and from ending.
+#[test]
+fn the_commands_of_a_program_stay_off_the_thread_of_the_network_by_default() {
+    assert!(!open(&SimDisk::new(1)).unwrap().is_quick());
+}
+
 /// The changes wait in memory until they are synced.
 #[test]
 fn batches_wait_for_a_sync_when_short_commands_have_changed_much() {
