@@ -134,13 +134,13 @@ impl Transaction<'_> {
             }
         }
         holders.truncate(COPIES);
-        // The keys of all registered stores.
-        let stores = records::under(self.state, &[STORE], &[STORE]);
+        // This is rarely needed, and a walk makes the storage sort the changes of the whole batch.
+        let stores = || records::under(self.state, &[STORE], &[STORE]).count();
         // The switch is false in production. A test sets it, to show that one copy is too few otherwise.
         let is_one_copy_allowed = self.index.alone || test_removes_rule!(TwoHolders);
         match holders.len() {
             LEAST_COPIES.. => Ok(holders),
-            1 if is_one_copy_allowed && stores.count() == 1 => Ok(holders),
+            1 if is_one_copy_allowed && stores() == 1 => Ok(holders),
             count => refuse!(
                 TooFewHolders,
                 "{count} of the stores that have the bytes count, and {LEAST_COPIES} must: the file was not written. Start more stores"
