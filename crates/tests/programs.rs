@@ -48,6 +48,12 @@ pub fn compile_for_preload(source: &str, folder: &Path) -> PathBuf {
     library
 }
 
+/// Copies a folder, with the owners, permissions and dates of its files.
+pub fn copy(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
+    assert!(copied.expect("cp starts").success(), "{from:?}");
+}
+
 /// Binds a socket that does not listen, so a program can listen at its address. While it is open, no other test gets its port by chance.
 ///
 /// Do not use a listener for this. A process that another test is just starting has a copy of each socket, so a listener can take

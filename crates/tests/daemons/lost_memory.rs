@@ -1,8 +1,9 @@
 //! Parts of a data directory are gone, empty, or older than they were (rules: lost data).
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+
+use tests::copy;
 
 use crate::cluster::{Cluster, PROCESSES, Process};
 use crate::robustness::http_of;
@@ -44,11 +45,6 @@ fn written(nodes: usize) -> Cluster {
 
 fn folder(cluster: &Cluster, number: usize, name: &str) -> PathBuf {
     cluster.node(number).data.join(name)
-}
-
-pub fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-r").arg(from).arg(to).status();
-    assert!(copied.unwrap().success());
 }
 
 fn id(cluster: &Cluster, number: usize) -> Vec<u8> {

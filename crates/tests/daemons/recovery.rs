@@ -11,7 +11,6 @@ use wire::raft::{DiscoverRequest, ErrorKind, RecoverRequest, RecoverStep};
 use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process};
-use crate::lost_memory::copy;
 use crate::snapshots::{SOON, value, write};
 
 /// What `raft-client` exits with when it recovers nothing.
@@ -124,14 +123,14 @@ fn a_node_that_has_lost_data_does_not_return_from_a_withdrawn_recovery() {
     };
     cluster.kill(1);
     let (image, mut newest) = (cluster.folder().join("image"), None);
-    copy(&cluster.data(1), &image);
+    tests::copy(&cluster.data(1), &image);
     for _ in 0..2 {
         cluster.start(1);
         newest = Some(exchange_receipts(&cluster, None));
         cluster.kill(1);
     }
     fs::remove_dir_all(cluster.data(1)).unwrap();
-    copy(&image, &cluster.data(1));
+    tests::copy(&image, &cluster.data(1));
     cluster.start(1);
     cluster.eventually("it promises", SOON, |it| {
         it.block_on(it.client(1).recover(promise.clone())).ok()
@@ -246,9 +245,7 @@ fn a_copy_of_a_running_node_begins_no_cluster() {
     lose_majority(&mut cluster);
     cluster.kill(1);
     let copy = cluster.folder().join("copy");
-    let mut copying = Command::new("cp");
-    copying.arg("-a").arg(cluster.data(1)).arg(&copy);
-    assert!(copying.status().unwrap().success());
+    tests::copy(&cluster.data(1), &copy);
     cluster.start(1);
     // The endpoint is another node, which is lost. The copy says where its original is.
     let from_copy = ["--data", copy.to_str().unwrap()];

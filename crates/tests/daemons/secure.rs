@@ -893,9 +893,7 @@ fn no_copy_begins_a_cluster_while_its_original_cannot_be_asked() {
     let mut cluster = secure(3);
     cluster.kill_all();
     let copy = cluster.folder().join("copy");
-    let mut copying = Command::new("cp");
-    copying.arg("-a").arg(cluster.data(1)).arg(&copy);
-    assert!(copying.status().unwrap().success());
+    tests::copy(&cluster.data(1), &copy);
     cluster.set("LEEKY_LOCAL_ROLE", "reader");
     cluster.start(1);
     cluster.eventually("node 1 answers", SOON, |cluster| cluster.status(1));

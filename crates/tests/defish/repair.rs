@@ -334,9 +334,7 @@ fn a_store_that_loses_its_mark_begins_again_and_keeps_its_files() {
 
 /// Copies the folder `files` from one data directory to another one.
 fn copy_store(from: &Path, to: &Path) {
-    let mut copy = Command::new("cp");
-    copy.arg("-a").arg(from.join("files")).arg(to);
-    assert!(copy.status().unwrap().success());
+    tests::copy(&from.join("files"), to);
 }
 
 #[test]
