@@ -207,6 +207,10 @@ def conditions():
             assert send(method, "/one/dated", {header: value}) == status, (method, header, value)
     assert body(other.get_object(Bucket="one", Key="dated")) == b"old"
     assert [send("GET", "/one/dated", {"If-Unmodified-Since": date}) for date in (past, "yesterday")] == [412, 200]
+    for date in ("Fri, 1 Jan 2100 00:00:00 GMT", "Fri, 01 Jan 2100 00:00:00 UTC", "Fri, 01 Jan 2100 01:00:00 +0100"):
+        assert send("GET", "/one/dated", {"If-Modified-Since": date}) == 304, date
+        assert send("PUT", "/one/dated-copy", {"x-amz-copy-source": "one/dated", "x-amz-copy-source-if-unmodified-since": date}) == 200
+    assert send("DELETE", "/one/dated-copy") == 204
     assert send("PUT", "/one/dated", {"If-Match": f'"0", {etag}'}, b"new") == 200
     assert send("PUT", "/one/dated", {"If-Unmodified-Since": future}, b"newer") == 200
     assert send("DELETE", "/one/dated", {"If-Unmodified-Since": future}) == 204
@@ -495,6 +499,7 @@ def refusals():
     assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-range": "bytes=0-0"}) == 400
     assert send("PUT", "/one/c?partNumber=1&uploadId=5", {"x-amz-copy-source-range": "bytes=0-0"}) == 400
     assert send("PUT", "/one/c", {"x-amz-copy-source-if-match": "*"}) == 400
+    assert send("PUT", "/one/", {"x-amz-copy-source": "one/copy"}) == 400
     assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-if-modified-since": "2099-01-01"}) == 412
     assert send("PUT", "/one/c?x-amz-copy-source=one%2Fcopy") == 501
     assert send("DELETE", "/one/copy?x-amz-if-match-size=5") == 501

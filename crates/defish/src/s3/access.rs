@@ -11,9 +11,9 @@ use axum::http::HeaderMap;
 use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
-use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::{headers::begins_with, request::Request};
+use super::headers::{begins_with, parse_date};
+use super::request::Request;
 use crate::node::Node;
 
 #[async_trait::async_trait]
@@ -88,12 +88,9 @@ pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
     }
     // With `x-amz-date`, the signature does not cover `Date`. So `Date` is ignored, even if `x-amz-date` cannot be read.
     let date = headers.get("x-amz-date").or(headers.get("date"));
-    let date = date.and_then(|it| it.to_str().ok()).unwrap_or_default();
-    // s3cmd writes the time zone as a number, and rclone as UTC.
-    let date = OffsetDateTime::parse(&date.replace(" UTC", " GMT"), &Rfc2822).ok();
-    let date = date.filter(|it| it.unix_timestamp() >= 0);
+    let date = date.and_then(|it| parse_date(it.to_str().ok()?));
     let date = date.ok_or_else(|| s3_error!(AccessDenied, "the request has no valid date"))?;
-    if (OffsetDateTime::now_utc() - date).abs() > AGE_MAX {
+    if date.elapsed().unwrap_or_else(|ahead| ahead.duration()) > AGE_MAX {
         let sentence = "compare your clock with that of the server";
         return Err(s3_error!(RequestTimeTooSkewed, "{sentence}"));
     }

@@ -2,10 +2,9 @@
 
 use axum::http::HeaderMap;
 use defish_core::model::{Condition, File};
-use httpdate::parse_http_date;
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::headers::{describe, whole_seconds};
+use super::headers::{describe, parse_date, whole_seconds};
 use super::request::Request;
 use crate::node::Node;
 
@@ -69,11 +68,11 @@ impl<'a> Conditions<'a> {
     /// 412 if If-Match or If-Unmodified-Since fails; 304 if If-None-Match or If-Modified-Since shows that the client has the file.
     pub fn check_read(&self, file: &File) -> S3Result<()> {
         // A download ignores a date that is not valid, as RFC 9110 says. A request that writes is refused, to be safe.
-        let counts = |date: &&str| self.is_source || parse_http_date(date).is_ok();
+        let counts = |date: &&str| self.is_source || parse_date(date).is_some();
         let since = self.if_unmodified_since.filter(counts);
         let has_changed = matches(file, self.if_match, since) == Some(false);
         // A copy is refused if its date cannot be read.
-        let is_invalid = |date| self.is_source && parse_http_date(date).is_err();
+        let is_invalid = |date| self.is_source && parse_date(date).is_none();
         let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true)
             || self.if_none_match.is_none() && self.if_modified_since.is_some_and(is_invalid);
         // For a server-side copy, S3 answers 412 in the place of 304.
@@ -143,7 +142,7 @@ impl Node {
 fn matches(file: &File, etags: Option<&str>, date: Option<&str>) -> Option<bool> {
     Some(match etags {
         Some(etags) => is_among(etags, file),
-        None => parse_http_date(date?).is_ok_and(|it| whole_seconds(file.date) <= it),
+        None => parse_date(date?).is_some_and(|it| whole_seconds(file.date) <= it),
     })
 }
 

@@ -5,8 +5,9 @@ use std::time::{Duration, SystemTime};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use defish_core::model::{File, Headers};
-use httpdate::fmt_http_date;
+use httpdate::{fmt_http_date, parse_http_date};
 use s3s::{S3Response, S3Result, s3_error};
+use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
 
@@ -139,6 +140,14 @@ pub fn checksums(file: &File) -> Headers {
 /// A date of the log, which is in milliseconds. In headers it has no fractions of a second, so it has none anywhere.
 pub fn whole_seconds(date: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(date / 1000)
+}
+
+/// Reads a date of HTTP, or one of e-mail: s3cmd writes the time zone as a number, rclone as UTC, and Java a day with one digit.
+pub fn parse_date(text: &str) -> Option<SystemTime> {
+    parse_http_date(text).ok().or_else(|| {
+        let date = OffsetDateTime::parse(&text.replace(" UTC", " GMT"), &Rfc2822).ok()?;
+        (date.unix_timestamp() >= 0).then(|| date.into())
+    })
 }
 
 /// Whether a header begins with this text, in any case of letters.

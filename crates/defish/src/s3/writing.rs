@@ -13,10 +13,11 @@ use crate::node::Node;
 impl Node {
     /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
     pub async fn make_bucket(&self, request: &mut Request, path: Path) -> Response {
-        // The body may name a region, which is not used. Any other body is a file that would be lost.
+        // The body may name a region, which is not used. Any other body, or a copy, is a file that would be lost.
         let body = request.body().await?;
         let body = String::from_utf8_lossy(&body);
-        if !body.trim().is_empty() && !body.contains("CreateBucketConfiguration") {
+        let is_file = !body.trim().is_empty() && !body.contains("CreateBucketConfiguration");
+        if is_file || request.header("x-amz-copy-source").is_some() {
             let sentence = "the address names no file, and nothing was stored: write /BUCKET/NAME, or let the client use path style";
             return Err(s3_error!(MalformedXML, "{sentence}"));
         }
