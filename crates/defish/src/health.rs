@@ -29,6 +29,10 @@ const ONLY_ASIDE: &str = "the cluster has no files, but some disks have old file
 const HAS_ASIDE: &str = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
     and then delete them from that folder. The node notices that within seconds";
 
+/// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.
+const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \
+    may have files that the log does not know: `defish rescue` saves them";
+
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
@@ -79,7 +83,7 @@ pub struct Health {
 }
 
 /// One store.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct StoreHealth {
     /// Its id.
     pub store: u64,
@@ -99,6 +103,9 @@ pub struct StoreHealth {
     pub disk_percent: u64,
     /// Its folder `aside` has files, which only a person deletes.
     pub has_aside: bool,
+    /// After a restore or recovery, it may not have moved all parts to `aside` that the log does not know.
+    #[serde(skip)]
+    may_have_unknown_parts: bool,
 }
 
 impl Health {
@@ -141,6 +148,8 @@ impl Health {
             copies: index.held.get(&store.id).copied().unwrap_or(0),
             disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
             has_aside: store.has_aside,
+            may_have_unknown_parts: index.first > 0
+                && (!store.compared || store.start < index.first),
         });
         let store_rows: Vec<StoreHealth> = store_rows.collect();
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
@@ -231,12 +240,18 @@ impl Health {
     }
 
     /// Why the disk of a store may still be needed, although the log counts no copy on it.
-    pub fn reasons_to_keep_disk(&self, has_aside: bool) -> Vec<&'static str> {
+    pub fn reasons_to_keep_disk(&self, store: &StoreHealth) -> Vec<&'static str> {
         // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
         let is_shown = |warning: &&str| self.look.iter().any(|it| it == warning);
         let warnings = [UNREADABLE, DAMAGED, REPLACED, ONE_HOLDER].into_iter();
-        let warnings = warnings.filter(is_shown);
-        warnings.chain(has_aside.then_some(HAS_ASIDE)).collect()
+        let own = [
+            store.has_aside.then_some(HAS_ASIDE),
+            store.may_have_unknown_parts.then_some(UNKNOWN_PARTS),
+        ];
+        warnings
+            .filter(is_shown)
+            .chain(own.into_iter().flatten())
+            .collect()
     }
 
     /// A store that must compare its disk with the log before the store `leaving` may go. After a restore, the leaving one may have
@@ -253,7 +268,7 @@ impl Health {
     pub fn can_be_stopped(&self, store: &StoreHealth) -> bool {
         store.has_left()
             && self.awaited_by_leave(store.store).is_none()
-            && self.reasons_to_keep_disk(store.has_aside).is_empty()
+            && self.reasons_to_keep_disk(store).is_empty()
     }
 
     /// Formats the health of the file store as gauges in Prometheus' text format. A *store* is a node's folder of file bytes.
@@ -490,8 +505,16 @@ mod tests {
     #[test]
     fn a_store_that_has_left_can_be_stopped_only_if_its_disk_is_not_needed() {
         type Change = fn(&mut model::Index, &mut Store);
-        let cases: [(Change, usize, bool); 6] = [
+        let cases: [(Change, usize, bool); 9] = [
             (|_, _| (), 0, true),
+            // After a restore: it has not started, it still compares, it has compared.
+            (|index, _| index.first = 64, 1, false),
+            (
+                |index, it| (index.first, it.start, it.compared) = (64, 64, false),
+                1,
+                false,
+            ),
+            (|index, it| (index.first, it.start) = (64, 64), 0, true),
             (|_, store| store.compared = false, 0, false),
             (|_, store| store.has_aside = true, 1, false),
             (|index, _| index.on_one = 1, 1, false),
@@ -509,7 +532,7 @@ mod tests {
             change(&mut index, &mut stores[0]);
             let health = Health::at(0, &index, &stores);
             let left = &health.stores[0];
-            let found = health.reasons_to_keep_disk(left.has_aside).len();
+            let found = health.reasons_to_keep_disk(left).len();
             assert_eq!(
                 (found, health.can_be_stopped(left)),
                 (reasons, can_be_stopped),

@@ -17,8 +17,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// `defish leave`: drains a node. It marks the node's *store* (its folder of file copies) as leaving in the index, and waits until
 /// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
-/// otherwise the operator is told to stop the node, and the command fails if the disk may
-/// still be needed. With `undo`, it only clears the mark.
+/// otherwise the operator is told to stop the node, and the command fails if the disk may still be needed. With `undo`, it only
+/// clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let stores = Health::query(index).await?.stores;
     let found = find_store(&stores, node)?;
@@ -70,12 +70,12 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             output::complain(warning);
         }
     };
-    // The last known value: the store may come off the list during the wait.
-    let mut has_aside = found.has_aside;
+    // The store may come off the list during the wait.
+    let mut last_seen = found.clone();
     let (is_away, doubts) = loop {
         let health = Health::query(index).await.map_err(still_leaving)?;
         let listed = health.stores.iter().find(|it| it.store == store);
-        has_aside = listed.map_or(has_aside, |it| it.has_aside);
+        last_seen = listed.cloned().unwrap_or(last_seen);
         match listed {
             Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
             Some(it) if it.copies > 0 => {
@@ -91,7 +91,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                     late.node
                 ));
             }
-            Some(drained) => break (drained.is_away, health.reasons_to_keep_disk(has_aside)),
+            Some(drained) => break (drained.is_away, health.reasons_to_keep_disk(&last_seen)),
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
                 let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
@@ -102,7 +102,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 }
                 let counts = index.query::<Index>(Question::Status(())).await;
                 if !counts.map_err(still_leaving)?.held.contains_key(&store) {
-                    break (true, health.reasons_to_keep_disk(has_aside));
+                    break (true, health.reasons_to_keep_disk(&last_seen));
                 }
                 tell_once(format!(
                     "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
