@@ -579,6 +579,8 @@ fn prepare(folder: &Path) -> io::Result<()> {
 
 /// Moves a file of a store from `parts` to `aside`. Two clusters may have given the same id, so a name that is taken gets a `+`.
 fn move_aside(folder: &Path, name: &OsStr) -> io::Result<()> {
+    // A person may have removed `aside`.
+    fs::create_dir_all(folder.join("aside"))?;
     let mut to = folder.join("aside").join(name);
     while fs::exists(&to)? {
         to.as_mut_os_string().push("+");
@@ -790,6 +792,8 @@ mod tests {
     async fn no_part_replaces_another_that_lies_aside() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        // As a person may do who has saved its files.
+        fs::remove_dir(folder.path().join("aside")).unwrap();
         for bytes in [b"a", b"b"] {
             store(&disk, 1, bytes).await.unwrap();
             disk.set_aside(1).unwrap();
