@@ -431,6 +431,10 @@ fn a_download_keeps_an_access_list_and_takes_no_folder() {
     let refused = files.run(1, &["get", "photos/here/", &folder]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("is a folder, and nothing"), "{said}");
+    // The name of this file gives no name in the folder.
+    let refused = files.run(1, &["get", "photos/..", &folder]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("give the name of a file"), "{said}");
 
     // Kind, permissions and id: the owner writes, user 1234 reads, the group nothing, the limit is to read, and others nothing.
     let entries = [

@@ -48,7 +48,11 @@ pub async fn run(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
         _ => local,
     };
     ensure!(
-        local.is_dir() || !local.to_string_lossy().ends_with('/'),
+        !local.is_dir(),
+        "{local:?} is a folder, and nothing was written: give the name of a file"
+    );
+    ensure!(
+        !local.to_string_lossy().ends_with('/'),
         "{local:?} is no folder, and nothing was written: make it first"
     );
     let path = &format!("{bucket}/{key}");
