@@ -63,6 +63,32 @@ fn copies_whose_dates_cannot_be_set_are_judged_by_their_bytes() {
 }
 
 #[test]
+fn a_bad_sector_among_the_bytes_of_a_copy_does_not_hide_its_name() {
+    let files = Files::started(1);
+    let (here, saved, data) = (
+        files.file("here"),
+        files.file("saved"),
+        files.cluster.data(1),
+    );
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat"]);
+    let library = tests::compile_for_preload("defish/bad_sector.c", &files.cluster.folder());
+    let mut rescue = files.command(
+        1,
+        &[
+            "rescue",
+            "--copies-of",
+            "photos/cat",
+            data.to_str().unwrap(),
+            &saved,
+        ],
+    );
+    let said =
+        String::from_utf8(rescue.env("LD_PRELOAD", library).output().unwrap().stdout).unwrap();
+    assert!(said.contains("1 copy with such a name"), "{said}");
+}
+
+#[test]
 fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
     let mut files = Files::new(3);
     preload(&mut files, 3, "failing_dates");
