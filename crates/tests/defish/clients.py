@@ -197,7 +197,7 @@ def conditions():
     for method in ("PUT", "DELETE"):
         for status, header, value in [
             (412, "If-Unmodified-Since", past),
-            (412, "If-Unmodified-Since", "yesterday"),
+            (400, "If-Unmodified-Since", "yesterday"),
             (412, "If-None-Match", f'"0", {etag}'),
             (412, "If-Match", '"0", "1"'),
             (400, "If-Match", '""'),
@@ -500,7 +500,7 @@ def refusals():
     assert send("PUT", "/one/c?partNumber=1&uploadId=5", {"x-amz-copy-source-range": "bytes=0-0"}) == 400
     assert send("PUT", "/one/c", {"x-amz-copy-source-if-match": "*"}) == 400
     assert send("PUT", "/one/", {"x-amz-copy-source": "one/copy"}) == 400
-    assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-if-modified-since": "2099-01-01"}) == 412
+    assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-if-modified-since": "2099-01-01"}) == 400
     assert send("PUT", "/one/c?x-amz-copy-source=one%2Fcopy") == 501
     assert send("DELETE", "/one/copy?x-amz-if-match-size=5") == 501
     assert send("DELETE", "/bare?uploadId=5") == 501

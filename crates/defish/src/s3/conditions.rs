@@ -67,14 +67,12 @@ impl<'a> Conditions<'a> {
     /// # Errors
     /// 412 if If-Match or If-Unmodified-Since fails; 304 if If-None-Match or If-Modified-Since shows that the client has the file.
     pub fn check_read(&self, file: &File) -> S3Result<()> {
-        // A download ignores a date that is not valid, as RFC 9110 says. A request that writes is refused, to be safe.
-        let counts = |date: &&str| self.is_source || parse_date(date).is_some();
-        let since = self.if_unmodified_since.filter(counts);
+        // A download ignores a date that is not valid, as RFC 9110 says. A copy with such a date was refused by `check_request`.
+        let since = self
+            .if_unmodified_since
+            .filter(|it| parse_date(it).is_some());
         let has_changed = matches(file, self.if_match, since) == Some(false);
-        // A copy is refused if its date cannot be read.
-        let is_invalid = |date| self.is_source && parse_date(date).is_none();
-        let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true)
-            || self.if_none_match.is_none() && self.if_modified_since.is_some_and(is_invalid);
+        let client_has_it = matches(file, self.if_none_match, self.if_modified_since) == Some(true);
         // For a server-side copy, S3 answers 412 in the place of 304.
         if has_changed || client_has_it && self.is_source {
             // By the word "pre-conditions", which S3 uses, s3fs knows that a file was replaced while it was being read.

@@ -6,7 +6,8 @@ use s3s::{S3Result, s3_error};
 
 use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
 use super::conditions::bare_etag;
-use super::{headers::STORED_HEADERS, request::Request};
+use super::headers::{STORED_HEADERS, parse_date};
+use super::request::Request;
 
 /// How the headers of such features begin.
 const HEADER_PREFIXES: [&str; 7] = [
@@ -72,7 +73,7 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
     if !method.is_safe() {
-        refuse_empty_headers(request)?;
+        refuse_unusable_headers(request)?;
         refuse_unused_copy_headers(request)?;
     }
     check_headers(&request.http.headers)
@@ -98,14 +99,25 @@ fn is_whole_file(range: &str) -> bool {
 }
 
 /// Refuses a change that would be made without the condition, or without the source, that its client has in mind.
-fn refuse_empty_headers(request: &Request) -> S3Result<()> {
+fn refuse_unusable_headers(request: &Request) -> S3Result<()> {
     // A header is empty when a script has not set its variable. A copy without a source would write an empty file.
     for (name, value) in &request.http.headers {
-        let is_needed = NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it));
-        if is_needed && bare_etag(&String::from_utf8_lossy(value.as_bytes())).is_empty() {
-            let sentence = format!("{name} is empty, and nothing was changed");
-            return Err(s3_error!(InvalidArgument, "{sentence}"));
+        if !NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it)) {
+            continue;
         }
+        // `If-Modified-Since` counts only for reads.
+        let is_date = name.as_str().ends_with("-since") && name != "if-modified-since";
+        let problem = match String::from_utf8_lossy(value.as_bytes()) {
+            text if bare_etag(&text).is_empty() => "is empty",
+            text if is_date && parse_date(&text).is_none() => {
+                "is no date like Mon, 04 Jan 2027 05:00:00 GMT"
+            }
+            _ => continue,
+        };
+        return Err(s3_error!(
+            InvalidArgument,
+            "{name} {problem}, and nothing was changed"
+        ));
     }
     Ok(())
 }
