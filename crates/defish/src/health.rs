@@ -21,12 +21,12 @@ pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls
     Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in the guide of DeFiSh";
 
 /// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
-const ONLY_ASIDE: &str = "the cluster has no files, but some disks have old files in DATADIR/files/aside. If the logs were lost, keep \
+const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files in DATADIR/files/aside. If the logs were lost, keep \
     the disks, and restore a snapshot or run `defish rescue`: see \"Backup\" in the guide of DeFiSh. If nobody needs these files, \
     delete them";
 
 /// Why a store with [`Store::has_aside`] must stay.
-const HAS_ASIDE: &str = "no other node takes over the old files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
+const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
     and then delete them from that folder. The node notices that within seconds";
 
 /// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.

@@ -179,5 +179,10 @@ fn find_store<'a>(stores: &'a [StoreHealth], name: &str) -> Result<&'a StoreHeal
     };
     let describe = |it: &StoreHealth| format!("{} ({:016x})", it.node, it.store);
     let known = Vec::from_iter(stores.iter().map(describe)).join(", ");
-    bail!("{count} stores are called {name:?}, and nothing was changed. There are: {known}")
+    let problem = if count == 0 {
+        "is not on the list of stores"
+    } else {
+        "names several stores, so use an id"
+    };
+    bail!("{name:?} {problem}. Nothing was changed. The stores are: {known}")
 }

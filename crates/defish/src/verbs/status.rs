@@ -52,7 +52,10 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
         let (node, percent, copies) = (&store.node, store.disk_percent, copies(store.copies));
         writeln!(out, "{node}: disk {percent} % full, {copies}{state}")?;
         if store.has_aside {
-            writeln!(out, "  this disk also has old files in files/aside")?;
+            writeln!(
+                out,
+                "  files/aside has files that the log does not know: `defish rescue` saves them"
+            )?;
         }
     }
     writeln!(

@@ -23,7 +23,7 @@ type Found = BTreeMap<(u64, Bytes), Part>;
 pub fn store_in(disk: &Path) -> Result<PathBuf> {
     let mut folders = [disk.join("files"), disk.to_owned()].into_iter();
     let folder = folders.find(|it| it.join("parts").is_dir());
-    let wrong = "is no data directory of a node, and no folder of a store, or you may not read it";
+    let wrong = "is neither the data directory of a node nor the folder `files` in it, or you may not read it";
     folder.with_context(|| format!("{} {wrong}", disk.display()))
 }
 
