@@ -509,7 +509,8 @@ pub trait DurableStateMachine: Send + Sync + 'static {
     /// fails, this one must fail too, because the changes that it would write build on lost ones.
     ///
     /// # Errors
-    /// When the storage fails. The machine is not used again.
+    /// When the storage fails. The machine is not used again, unless the error is [`StorageError::no_room`]: then the sync is repeated,
+    /// and batches are refused once too much waits for it.
     fn sync(&self) -> Result<(), StorageError>;
 
     /// Tidies the files, for no longer than a sync takes. This crate calls it soon after the start, and after each sync, when the

@@ -393,6 +393,7 @@ impl Service {
         let (epoch, nonce) = (batch.epoch, self.shared.nonce);
         let began = Instant::now();
         if *self.shared.unsynced.borrow() == Unsynced::TooMuch {
+            self.check_epoch(epoch)?;
             let waited = timeout(EXECUTE_WAIT, self.wait_for_sync()).await;
             waited.map_err(|_| Refusal::Busy)??;
         }

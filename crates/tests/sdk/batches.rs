@@ -137,6 +137,10 @@ async fn batches_are_refused_while_too_much_waits_for_a_sync_without_room() {
         }
     };
     assert!(refusal.contains("quota"), "{refusal}");
+    refused(
+        execute(&mut client, batch(2, index, &["1"])).await,
+        STALE_EPOCH,
+    );
     ledger.is_over_quota.store(false, Ordering::Relaxed);
     apply(&mut client, 1, index, &["1"]).await;
     served.stop().await.unwrap();
