@@ -621,6 +621,8 @@ def narrow_grants():
     found["a spoilt date"] = status(dated, {"If-Unmodified-Since": long_ago + "\u00a0"})
     copy = signed(version_4, "PUT", "/one/granted", {"x-amz-copy-source": "one/grant,public"})
     found["two lines"] = status(copy, {"x-amz-copy-source": ["one/grant", "public"]})
+    sized = signed(version_4, "DELETE", "/one/grant", {"x-amz-if-match-size": "999,1"})
+    found["two sizes"] = status(sized, {"x-amz-if-match-size": ["999", "1"]})
 
     moved = signed(presigner, "GET", "/one/grant", {})
     moved.url, signature = moved.url.split("&X-Amz-Signature=")

@@ -143,9 +143,10 @@ pub fn check_headers_signed(request: &Request) -> S3Result<()> {
 }
 
 /// The beginnings of the headers that decide which bytes a request reads or writes.
-const DECIDING: [&str; 4] = [
+const DECIDING: [&str; 5] = [
     "range",
     "if-",
+    "x-amz-if-",
     "x-amz-copy-source",
     "x-amz-metadata-directive",
 ];
