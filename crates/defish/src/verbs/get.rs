@@ -117,7 +117,8 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
                 "{local:?} cannot keep its group {group}, so it gets the mode {mode:o} instead of {old_mode:o}"
             ));
         }
-        copy_access_list(local, &file, keeps_group)?;
+        copy_access_list(local, &file, keeps_group)
+            .context("its access control list cannot be copied: download to another name")?;
         // The umask may have taken permissions away.
         let _ = file.set_permissions(Permissions::from_mode(mode)).await;
         let _ = fchown(&file, Some(old.uid()), None);
