@@ -428,13 +428,19 @@ impl Disk {
         }
     }
 
-    /// Puts a part where nobody deletes it.
+    /// Puts a part where nobody deletes it. That a person has removed its file is fine.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
-        let moved = move_aside(&self.folder, format!("{id:016x}").as_ref());
-        moved.inspect_err(|error| self.log_failure("set aside", &self.path(id), error))?;
+        if let Err(error) = move_aside(&self.folder, format!("{id:016x}").as_ref()) {
+            // If the whole folder is missing, the disk may only be unmounted.
+            let is_gone = matches!(fs::exists(self.path(id)), Ok(false));
+            if !is_gone || !self.folder.join("parts").is_dir() {
+                self.log_failure("set aside", &self.path(id), &error);
+                return Err(error);
+            }
+        }
         locked(&self.ids).remove(&id);
         Ok(())
     }
@@ -804,6 +810,22 @@ mod tests {
         let aside = fs::read_dir(folder.path().join("aside")).unwrap();
         let kept = aside.map(|it| fs::read(it.unwrap().path()).unwrap()[0]);
         assert_eq!(BTreeSet::from_iter(kept), BTreeSet::from(*b"abc"));
+    }
+
+    #[tokio::test]
+    async fn a_part_that_cannot_be_set_aside_stays_listed_until_its_file_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let [parts, aside, away] = ["parts", "aside", "away"].map(|it| folder.path().join(it));
+        store(&disk, 1, b"a").await.unwrap();
+        let attempt = || (disk.set_aside(1).is_ok(), locked(&disk.ids).len());
+        fs::remove_dir(&aside).unwrap();
+        fs::write(&aside, "no folder").unwrap();
+        assert_eq!(attempt(), (false, 1));
+        fs::rename(&parts, &away).unwrap();
+        assert_eq!(attempt(), (false, 1));
+        fs::create_dir(&parts).unwrap();
+        assert_eq!(attempt(), (true, 0));
     }
 
     #[tokio::test]

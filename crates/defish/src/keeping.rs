@@ -1,7 +1,7 @@
 //! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts, one after the other. While any node
 //! serves clients, it pauses after each block, so that disks and network have time for them.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind::InvalidData, ErrorKind::NotFound};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -148,7 +148,7 @@ impl Node {
             Job::Aside(id, part) => match (self.disk.run(move |it| it.label(id)).await, part) {
                 (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => true,
                 // It may be the last copy of a file, and the disk may answer next time.
-                (Err(error), Some(_)) if error.kind() != ErrorKind::InvalidData => false,
+                (Err(error), Some(_)) if !matches!(error.kind(), InvalidData | NotFound) => false,
                 _ => self.on_disk(Disk::set_aside, id).await,
             },
             Job::Identify(id, part) => match self.read_own(&mut 0, move |it| it.label(id)).await {
@@ -245,7 +245,7 @@ impl Node {
             match block.await {
                 Ok(block) if crc32c::crc32c(&block) == *sum => continue,
                 // Somebody has removed the file. When the disk knows that, too, the part is copied anew.
-                Err(error) if error.kind() == ErrorKind::NotFound => {
+                Err(error) if error.kind() == NotFound => {
                     tracing::error!("check this disk: the file of part {id} is gone");
                     self.on_disk(Disk::delete, id).await;
                     return false;
@@ -266,7 +266,7 @@ impl Node {
         }
         // Readers do not need the label, so the copy is good without it.
         let label = self.read_own(&mut retries, move |it| it.label(id)).await;
-        let is_damaged = matches!(&label, Err(it) if it.kind() == ErrorKind::InvalidData);
+        let is_damaged = matches!(&label, Err(it) if it.kind() == InvalidData);
         // A label that cannot be read now may be the last one with the name of the file. A substitute must not replace it.
         let was_read = label.is_ok() || is_damaged;
         let is_substitute = label.as_ref().is_ok_and(|it| it.bucket == RENAMED);

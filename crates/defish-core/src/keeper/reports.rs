@@ -44,9 +44,11 @@ impl Keeper {
         let repair_in = first_repair.saturating_sub(now);
         let disk = self.disk_to_report();
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
+        self.unmoved.retain(|id| self.undecided.contains(id));
+        let has_aside = self.around.has_aside || !self.unmoved.is_empty();
         // The record counts, and not the last report: in its first seconds, a new cluster has a version that does not record this.
         let own = self.around.stores.iter().find(|it| it.id == self.store);
-        let is_aside_unknown = own.is_some_and(|it| it.has_aside != self.around.has_aside);
+        let is_aside_unknown = own.is_some_and(|it| it.has_aside != has_aside);
         let report = &mut self.report;
         let room =
             |(bytes, free)| [FULL_FOR_REPAIR, FULL_FOR_UPLOADS].map(|it| has_room(bytes, free, it));
@@ -62,7 +64,7 @@ impl Keeper {
         (report.missing, report.failing) = (missing, failing);
         report.repair_in = repair_in.as_millis().try_into().unwrap_or(u64::MAX);
         (report.bytes, report.free) = disk;
-        report.has_aside = self.around.has_aside;
+        report.has_aside = has_aside;
         report.turn += 1;
         self.is_report_in_doubt = true;
         Task::Send(report.clone())

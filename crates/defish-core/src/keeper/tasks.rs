@@ -58,7 +58,7 @@ pub struct Around {
     pub arrived: Vec<u64>,
     /// Since the last time, a reader has found a copy on this disk damaged or gone.
     pub has_new_damage: bool,
-    /// As [`Store::has_aside`].
+    /// The folder `aside` is not empty.
     pub has_aside: bool,
 }
 

@@ -96,6 +96,25 @@ fn one_undecided_part_does_not_send_all_later_garbage_aside() {
     assert_eq!(jobs, [Some(Job::Aside(7, None)), Some(Job::Delete(8))]);
 }
 
+#[test]
+fn a_part_that_cannot_be_moved_aside_is_reported_until_it_is_gone() {
+    let is_reported = |keeper: &mut Keeper| {
+        keeper.next(Duration::ZERO, Done::Around(Around::default()));
+        keeper.report.has_aside
+    };
+    for job in [Job::Aside(7, None), Job::Identify(7, Part::default())] {
+        let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
+        keeper.undecided.insert(7);
+        assert!(!is_reported(&mut keeper));
+        keeper.jobs = vec![(job, None)];
+        keeper.finish_jobs(Duration::ZERO, &[false]);
+        assert!(is_reported(&mut keeper));
+        keeper.jobs = vec![(Job::Aside(7, None), None)];
+        keeper.finish_jobs(Duration::ZERO, &[true]);
+        assert!(!is_reported(&mut keeper));
+    }
+}
+
 /// The keeper of a store among those with the ids 1 to 5. Store 5 is given up, and each other one has so many of 1000 bytes free.
 fn keeper_among(store: u64, free: [u64; 4]) -> Keeper {
     let mut keeper = Keeper::new(store, &Started::default(), b"", Pace::default());
