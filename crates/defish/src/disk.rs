@@ -437,7 +437,7 @@ impl Disk {
             // If the whole folder is missing, the disk may only be unmounted.
             let is_gone = matches!(fs::exists(self.path(id)), Ok(false));
             if !is_gone || !self.folder.join("parts").is_dir() {
-                self.log_failure("set aside", &self.path(id), &error);
+                self.log_failure("move to files/aside the part", &self.path(id), &error);
                 return Err(error);
             }
         }

@@ -28,7 +28,7 @@ const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files th
 /// Why a store with [`Store::has_aside`] must stay.
 const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
     and then delete them from that folder. The node notices that within seconds. If that folder is empty, the node could not move a file \
-    there: read its log";
+    there: read its log, and remove the cause. The node tries again by itself";
 
 /// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.
 const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \

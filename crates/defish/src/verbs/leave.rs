@@ -127,7 +127,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 "if you have the disk of {node}, keep it: {doubt}"
             ));
         }
-        let warning = "If it starts again, it joins again and takes files";
+        let warning = "If it runs in this cluster again, it takes files again";
         return Ok(writeln!(
             stdout(),
             "{node} is off the list of stores. {warning}"
