@@ -434,9 +434,9 @@ impl Disk {
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
         if let Err(error) = move_aside(&self.folder, format!("{id:016x}").as_ref()) {
-            // If the whole folder is missing, the disk may only be unmounted.
+            // If the whole folder is missing or replaced, the disk may only be unmounted.
             let is_gone = matches!(fs::exists(self.path(id)), Ok(false));
-            if !is_gone || !self.folder.join("parts").is_dir() {
+            if !is_gone || self.check_in_place().is_err() {
                 self.log_failure("move to files/aside the part", &self.path(id), &error);
                 return Err(error);
             }
@@ -825,6 +825,9 @@ mod tests {
         fs::rename(&parts, &away).unwrap();
         assert_eq!(attempt(), (false, 1));
         fs::create_dir(&parts).unwrap();
+        assert_eq!(attempt(), (false, 1));
+        fs::rename(&away, &parts).unwrap();
+        fs::remove_file(disk.path(1)).unwrap();
         assert_eq!(attempt(), (true, 0));
     }
 
