@@ -75,8 +75,6 @@ pub struct Keeper {
     is_foreign_disk: bool,
     /// Parts that a walk has found, and that may be from the other cluster.
     undecided: BTreeSet<u64>,
-    /// Those of them whose move to `aside` may have failed. The report counts them as aside, for this disk is still needed.
-    unmoved: BTreeSet<u64>,
     /// A walk has ended, so all parts that the disk had at the start were seen.
     has_seen_disk: bool,
     /// Lower ids were given before the index was restored. A recorded copy with this id or a higher one is this cluster's.

@@ -177,7 +177,7 @@ messages! {
         heard: u64 = [uint64, tag = "15"],
         /// Its repairs fail again and again. Always false before version 1004.
         failing: bool = [bool, tag = "16"],
-        /// Its folder `aside` is not empty, or a part could not be moved there. Always false before version 1009.
+        /// Its folder `aside` is not empty, or a part has yet to be moved there. Always false before version 1009.
         has_aside: bool = [bool, tag = "17"],
     }
 

@@ -23,12 +23,12 @@ pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls
 /// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
 const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files that the log does not know. If the logs were lost, keep \
     the disks, and restore a snapshot or run `defish rescue`: see \"Backup\" in the guide of DeFiSh. If nobody needs these files, \
-    empty DATADIR/files/aside";
+    empty DATADIR/files/aside when the nodes have moved them there";
 
 /// Why a store with [`Store::has_aside`] must stay.
 const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
-    and then delete them from that folder. The node notices that within seconds. If that folder is empty, the node could not move a file \
-    there: read its log, and remove the cause. The node tries again by itself";
+    and then delete them from that folder. The node notices that within seconds. If that folder is empty, the node has yet to move a file \
+    there, which may take hours. If its log says that it cannot read or move a file, remove the cause, or delete that file after a rescue";
 
 /// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.
 const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \
@@ -102,7 +102,7 @@ pub struct StoreHealth {
     pub copies: u64,
     /// How full its disk is.
     pub disk_percent: u64,
-    /// Its folder `aside` has files, which only a person deletes, or a file could not be moved there.
+    /// Its folder `aside` has files, which only a person deletes, or a file has yet to be moved there.
     pub has_aside: bool,
     /// After a restore or recovery, it may not have moved all parts to `aside` that the log does not know.
     #[serde(skip)]

@@ -81,20 +81,13 @@ impl Keeper {
                 (Job::Check(_, part), None) => {
                     self.checked_bytes += part.size.max(LEAST_COUNTED_BYTES);
                 }
-                (Job::Aside(id, _), _) if !has_succeeded => {
-                    self.undecided.insert(id);
-                    self.unmoved.insert(id);
-                }
+                (Job::Aside(id, _), _) if !has_succeeded => drop(self.undecided.insert(id)),
                 (Job::Aside(id, part), _) => {
                     self.undecided.remove(&id);
                     // If the copy has stayed, it belongs to this cluster.
                     self.arrived.extend(part.map(|_| id));
                 }
-                (Job::Identify(id, _), _) if !has_succeeded => {
-                    self.report.lacks.push(id);
-                    // Only the next walk sees whether the copy was moved.
-                    self.unmoved.insert(id);
-                }
+                (Job::Identify(id, _), _) if !has_succeeded => self.report.lacks.push(id),
                 (Job::Identify(id, _), _) => drop(self.undecided.remove(&id)),
                 _ => {}
             }

@@ -44,10 +44,14 @@ impl Keeper {
         let repair_in = first_repair.saturating_sub(now);
         let disk = self.disk_to_report();
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
-        self.unmoved.retain(|id| self.undecided.contains(id));
-        let has_aside = self.around.has_aside || !self.unmoved.is_empty();
         // The record counts, and not the last report: in its first seconds, a new cluster has a version that does not record this.
         let own = self.around.stores.iter().find(|it| it.id == self.store);
+        // Parts that may still go to `aside` count, too. Until the whole disk is compared, the report from before a restart stands.
+        let has_undecided = match self.report.compared {
+            true => !self.undecided.is_empty(),
+            false => self.is_foreign_disk && own.is_some_and(|it| it.has_aside),
+        };
+        let has_aside = self.around.has_aside || has_undecided;
         let is_aside_unknown = own.is_some_and(|it| it.has_aside != has_aside);
         let report = &mut self.report;
         let room =

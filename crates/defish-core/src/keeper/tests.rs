@@ -96,23 +96,45 @@ fn one_undecided_part_does_not_send_all_later_garbage_aside() {
     assert_eq!(jobs, [Some(Job::Aside(7, None)), Some(Job::Delete(8))]);
 }
 
-#[test]
-fn a_part_that_cannot_be_moved_aside_is_reported_until_it_is_gone() {
-    let is_reported = |keeper: &mut Keeper| {
-        keeper.next(Duration::ZERO, Done::Around(Around::default()));
-        keeper.report.has_aside
+/// Whether the next report says that the disk has parts that the log does not know, if the folder `aside` is empty.
+fn reports_aside(keeper: &mut Keeper, stores: Vec<Store>) -> bool {
+    let around = Around {
+        stores,
+        ..Around::default()
     };
-    for job in [Job::Aside(7, None), Job::Identify(7, Part::default())] {
+    keeper.next(Duration::ZERO, Done::Around(around));
+    keeper.report_if_due(Duration::ZERO);
+    keeper.report.has_aside
+}
+
+#[test]
+fn a_part_that_is_not_yet_moved_aside_is_reported_until_it_is() {
+    let failing = [Job::Aside(7, None), Job::Identify(7, Part::default())];
+    for job in failing.map(Some).into_iter().chain([None]) {
         let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
-        keeper.undecided.insert(7);
-        assert!(!is_reported(&mut keeper));
-        keeper.jobs = vec![(job, None)];
+        assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
+        assert!(!reports_aside(&mut keeper, vec![]));
+        keeper.jobs = Vec::from_iter(job.map(|it| (it, None)));
         keeper.finish_jobs(Duration::ZERO, &[false]);
-        assert!(is_reported(&mut keeper));
+        keeper.report.compared = true;
+        assert!(reports_aside(&mut keeper, vec![]));
         keeper.jobs = vec![(Job::Aside(7, None), None)];
         keeper.finish_jobs(Duration::ZERO, &[true]);
-        assert!(!is_reported(&mut keeper));
+        assert!(!reports_aside(&mut keeper, vec![]));
     }
+}
+
+#[test]
+fn a_restart_does_not_withdraw_the_report_of_parts_that_were_not_moved_aside() {
+    let recorded = Store {
+        id: 1,
+        has_aside: true,
+        ..Store::default()
+    };
+    let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
+    assert!(reports_aside(&mut keeper, vec![recorded.clone()]));
+    keeper.report.compared = true;
+    assert!(!reports_aside(&mut keeper, vec![recorded]));
 }
 
 /// The keeper of a store among those with the ids 1 to 5. Store 5 is given up, and each other one has so many of 1000 bytes free.
