@@ -113,6 +113,9 @@ fn a_part_that_is_not_yet_moved_aside_is_reported_until_it_is() {
     for job in failing.map(Some).into_iter().chain([None]) {
         let mut keeper = Keeper::new(1, &Started::default(), b"other", Pace::default());
         assert_eq!(keeper.job_for_unrecorded(7, Disposal::default()), None);
+        // A log that was not restored knows none of the parts. A restored one knows most, as the comparison will show.
+        assert!(reports_aside(&mut keeper, vec![]));
+        keeper.first_own_id = 64;
         assert!(!reports_aside(&mut keeper, vec![]));
         keeper.jobs = Vec::from_iter(job.map(|it| (it, None)));
         keeper.finish_jobs(Duration::ZERO, &[false]);

@@ -54,7 +54,7 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
         if store.has_aside {
             writeln!(
                 out,
-                "  has files that the log does not know, in files/aside or waiting to be moved there: `defish rescue` saves them"
+                "  may have files that the log does not know, in files/aside or waiting to be moved there: `defish rescue` saves them"
             )?;
         }
     }
