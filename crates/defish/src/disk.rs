@@ -428,13 +428,13 @@ impl Disk {
         }
     }
 
-    /// Puts a part where nobody deletes it. That a person has removed its file is fine.
+    /// Puts a part where nobody deletes it. Also succeeds if a person has removed the file of the part.
     ///
     /// # Errors
     /// When the disk fails.
     pub fn set_aside(&self, id: u64) -> io::Result<()> {
         if let Err(error) = move_aside(&self.folder, format!("{id:016x}").as_ref()) {
-            // If the whole folder is missing or replaced, the disk may only be unmounted.
+            // On a disk that is not mounted, the file looks removed, too. So the folder of the store must be in place.
             let is_gone = matches!(fs::exists(self.path(id)), Ok(false));
             if !is_gone || self.check_in_place().is_err() {
                 self.log_failure("move to files/aside the part", &self.path(id), &error);

@@ -46,12 +46,13 @@ impl Keeper {
         let failing = self.failed_walks >= FAILED_WALKS_TO_REPORT;
         // The record counts, and not the last report: in its first seconds, a new cluster has a version that does not record this.
         let own = self.around.stores.iter().find(|it| it.id == self.store);
-        // Parts that may still go to `aside` count, too. But after a restore, all copies are undecided until the disk is compared.
+        // `defish leave` must also keep a disk with undecided parts, because they may still go to `aside`. After a restore
+        // (`first_own_id` is not 0), even good copies are undecided at first. So there they count only when the disk is compared.
         let is_comparing = self.is_foreign_disk && !self.report.compared;
         let has_undecided = !self.undecided.is_empty() && (!is_comparing || self.first_own_id == 0);
-        // A restart forgets the undecided parts, so the record stands until they are found again.
-        let is_kept = is_comparing && own.is_some_and(|it| it.has_aside);
-        let has_aside = self.around.has_aside || has_undecided || is_kept;
+        // A restart forgets the undecided parts, so the keeper repeats what the log has recorded until the disk is compared.
+        let was_recorded = is_comparing && own.is_some_and(|it| it.has_aside);
+        let has_aside = self.around.has_aside || has_undecided || was_recorded;
         let is_aside_unknown = own.is_some_and(|it| it.has_aside != has_aside);
         let report = &mut self.report;
         let room =
