@@ -71,6 +71,8 @@ impl Daemon {
         let socket = UdpSocket::bind(bind(port))
             .await
             .map_err(|error| anyhow!(cannot_listen(bind(port), "MemberGossipPort, UDP", &error)))?;
+        // tokio treats a new socket as full until it has polled it once. The first requests to join would be dropped then.
+        socket.writable().await?;
         let rpc_listener = listen(bind(config.member_rpc_port), "MemberRPCPort").await?;
         let http_listener = listen(bind(config.member_http_port), "MemberHTTPPort").await?;
 
