@@ -447,9 +447,14 @@ impl Disk {
 
     /// Whether anything may be in `aside`. This reads only the first name.
     pub fn has_aside(&self) -> bool {
-        match fs::read_dir(self.folder.join("aside")) {
+        let aside = self.folder.join("aside");
+        match fs::read_dir(&aside) {
             Ok(mut names) => names.next().is_some(),
-            Err(error) => error.kind() != ErrorKind::NotFound,
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => {
+                self.log_failure("read", &aside, &error);
+                true
+            }
         }
     }
 

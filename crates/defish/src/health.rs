@@ -28,8 +28,8 @@ const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files th
 /// Why a store with [`Store::has_aside`] must stay.
 const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files/aside. Save them with `defish rescue` if you need them, \
     and then delete them from that folder. If the folder is empty already, wait: the node may still move files there. If its log \
-    says that it cannot read or move a part, fix the cause, and the node tries again within an hour. Remove such a part from \
-    DATADIR/files/parts only if a rescue has saved all files that you need";
+    says that it cannot read that folder, or cannot read or move a part, fix the cause, and the node tries again within an hour. \
+    Remove such a part from DATADIR/files/parts only if a rescue has saved all files that you need";
 
 /// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.
 const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \
