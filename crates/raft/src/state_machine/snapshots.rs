@@ -70,6 +70,9 @@ struct Coordination {
     /// One snapshot is fetched at a time.
     download_permit: Arc<Semaphore>,
     recently_served: Mutex<Served>,
+    /// Held while old snapshots are chosen and removed, and while a peer's download begins. Otherwise a download could begin with a
+    /// file that is about to be removed, and could not be resumed. Only threads that may block take it.
+    removal: Mutex<()>,
     /// Limits the number of snapshots that are sent.
     upload_permits: Arc<Semaphore>,
     /// Limits how many of them go to clients.
@@ -117,6 +120,7 @@ impl Snapshots {
             download_permit: Arc::new(Semaphore::new(1)),
             // Snapshots that peers have downloaded lately, and that must not be deleted yet.
             recently_served: Mutex::default(),
+            removal: Mutex::default(),
             upload_permits: Arc::new(Semaphore::new(MAX_SNAPSHOT_STREAMS)),
             // A backup is an upload to a client, and needs both permits.
             backup_permits: Arc::new(Semaphore::new(MAX_SAVES)),
@@ -275,13 +279,16 @@ impl Snapshots {
 
     /// Removes all snapshots but the newest, except those that a peer is still fetching.
     async fn remove_older(&self) {
-        let mut keep = locked(&self.state.recently_served).wanted();
-        if self.shared.machine.borrow().quarantine.is_some() {
-            keep.clear(); // They may hold the wrong state, so no peer may resume its download later.
-        }
-        let store = self.store.clone();
-        let removed = spawn_blocking(move || store.retain(&keep)).await;
-        if let Ok(Err(failure)) = removed {
+        let snapshots = self.clone();
+        let removed = spawn_blocking(move || {
+            let _removal = locked(&snapshots.state.removal);
+            let mut keep = locked(&snapshots.state.recently_served).wanted();
+            if snapshots.shared.machine.borrow().quarantine.is_some() {
+                keep.clear(); // They may hold the wrong state, so no peer may resume its download later.
+            }
+            snapshots.store.retain(&keep)
+        });
+        if let Ok(Err(failure)) = removed.await {
             say!(warn, "SNAPSHOT-X", "an old snapshot stays: {failure}");
         }
         // A damaged file that was older than the newest snapshot is gone now, and nothing has to replace it.

@@ -78,6 +78,7 @@ impl Snapshots {
             ))
         };
         let (sender, receiver) = mpsc::channel(SNAPSHOT_PARTS);
+        let removal = locked(&self.state.removal);
         let reader = self.store.reader(position).map_err(|error| {
             // If the file is damaged, this takes it out of use, and raises an alarm.
             self.note_unreadable(position, &error);
@@ -89,6 +90,7 @@ impl Snapshots {
         // `begin` protects the file from deletion. It returns true if the whole file was sent before and a download starts at byte 0
         // again: the peer may have found it damaged. Then check the file in the background.
         let must_verify = locked(&self.state.recently_served).begin(position, offset);
+        drop(removal);
         if must_verify {
             self.verify(position);
         }
