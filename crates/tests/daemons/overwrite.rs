@@ -7,7 +7,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, Process};
@@ -31,9 +31,9 @@ const SNAPSHOT_BYTES: u64 = 4 * MIB;
 /// What a node's disk holds is bounded by multiples of this.
 const UNIT: u64 = STATE_BYTES + SNAPSHOT_BYTES;
 
-/// Log and snapshots: a snapshot that is kept, one that a peer pulls and one that is being written; the
-/// log since the last one, and twice `SnapshotBytes` for those who are behind.
-const RAFT_RATIO: u64 = 6;
+/// Five snapshots (40 MiB): the newest, and four that peers have pulled in the last minute. The log (38 MiB): twice the size of a
+/// snapshot for those peers, once that size since the newest snapshot, ten spare segments, and the unused ends of segments.
+const RAFT_RATIO: u64 = 7;
 
 /// All of it: with the store, which has outcomes beside its state, and pages that are not free yet.
 const ALL_RATIO: u64 = 14;
@@ -68,46 +68,36 @@ fn what_is_kept_is_bounded_by_the_state_and_a_cut_transfer_goes_on() {
         .numbers()
         .map(|n| cluster.node(n).data.clone())
         .collect();
-    let (peaks, stop) = (
-        [(); NODES].map(|()| Peaks::default()),
-        AtomicBool::new(false),
-    );
+    let writers = Overwriters::start(PLAN, cluster.address(leader));
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
         scope.spawn(|| {
             while !stop.load(SeqCst) {
-                for (folder, peak) in folders.iter().zip(&peaks) {
-                    peak.raft.fetch_max(disk_use(&folder.join("raft")), SeqCst);
-                    peak.all.fetch_max(disk_use(folder), SeqCst);
+                for folder in &folders {
+                    check_bound(&folder.join("raft"), RAFT_RATIO * UNIT, &writers);
+                    check_bound(folder, ALL_RATIO * UNIT, &writers);
                 }
                 std::thread::sleep(SAMPLE);
             }
         });
-        overwrite(&mut cluster, leader);
+        overwrite(&mut cluster, leader, &writers);
     });
-    for (node, peak) in cluster.numbers().zip(&peaks) {
-        for (what, peak, ratio) in [
-            ("raft", &peak.raft, RAFT_RATIO),
-            ("all", &peak.all, ALL_RATIO),
-        ] {
-            let peak = peak.load(SeqCst);
-            println!(
-                "node {node}, {what}: at most {} MiB on the disk, {:.1} times the state and SnapshotBytes",
-                peak / MIB,
-                peak as f64 / UNIT as f64
-            );
-            assert!(peak <= ratio * UNIT, "node {node}: {peak} bytes of {what}");
-        }
-    }
 }
 
-/// The most that a node had on its disk, in bytes.
-#[derive(Default)]
-struct Peaks {
-    /// Log and snapshots.
-    raft: AtomicU64,
-    /// Everything.
-    all: AtomicU64,
+/// How much is written while a node takes a snapshot, or has yet to apply it, depends on the speed of the machine. So a folder may
+/// exceed its bound for a moment. Then the writers pause, and the node must get below the bound when it has caught up.
+fn check_bound(folder: &Path, bound: u64, writers: &Overwriters) {
+    let (deadline, mut pause) = (Instant::now() + PATIENCE / 2, None);
+    loop {
+        let bytes = disk_use(folder);
+        if bytes <= bound {
+            return;
+        }
+        pause.get_or_insert_with(|| writers.pause());
+        assert!(Instant::now() < deadline, "{folder:?} keeps {bytes} bytes");
+        std::thread::sleep(SAMPLE);
+    }
 }
 
 /// What a folder takes on the disk, in bytes.
@@ -134,15 +124,14 @@ fn await_written(cluster: &Cluster, writers: &Overwriters, bytes: u64) {
     }
 }
 
-fn overwrite(cluster: &mut Cluster, leader: usize) {
-    let writers = Overwriters::start(PLAN, cluster.address(leader));
-    await_written(cluster, &writers, TOTAL_BYTES / 2);
+fn overwrite(cluster: &mut Cluster, leader: usize, writers: &Overwriters) {
+    await_written(cluster, writers, TOTAL_BYTES / 2);
     // Writes go on meanwhile: newer snapshots are taken, and the one that was begun is gone on with.
     // Not the introducer, which would first look for somebody who tells it that there is a cluster.
     let mut others = cluster.numbers().rev();
     let victim = others.find(|node| *node != leader).unwrap();
     loses_its_disk_and_comes_back(cluster, victim, leader);
-    await_written(cluster, &writers, TOTAL_BYTES);
+    await_written(cluster, writers, TOTAL_BYTES);
     let all: Vec<usize> = cluster.numbers().collect();
     // Another node may lead by now.
     let committed = all
@@ -209,7 +198,8 @@ fn cut_in_the_middle(cluster: &mut Cluster, node: usize, logged: usize) -> bool 
         }
     }
     cluster.kill_process(node, Process::Raft);
-    !cluster.log(node, Process::Raft)[logged..].contains("received from")
+    // The file gets another name when it is complete, and the log says so only later.
+    received(&folder) >= SOME_BYTES
 }
 
 /// Bytes of the snapshot that is being fetched into that folder.

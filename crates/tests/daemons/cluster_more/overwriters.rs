@@ -62,6 +62,8 @@ pub struct Overwriters {
 #[derive(Default)]
 struct Shared {
     written: AtomicU64,
+    /// No write begins while this is locked.
+    pause: tokio::sync::Mutex<()>,
 }
 
 impl Overwriters {
@@ -87,6 +89,11 @@ impl Overwriters {
         }
     }
 
+    /// No further write begins until the result is dropped.
+    pub fn pause(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.shared.pause.blocking_lock()
+    }
+
     /// Bytes of values whose write was acknowledged.
     pub fn bytes(&self) -> u64 {
         self.shared.written.load(SeqCst) * self.plan.value_bytes
@@ -97,6 +104,7 @@ async fn write(plan: Plan, writer: u64, address: SocketAddr, shared: Arc<Shared>
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = RaftClient::new(endpoint.timeout(ATTEMPT).connect_lazy());
     for write in (writer..plan.writes).step_by(usize::try_from(plan.writers).unwrap()) {
+        drop(shared.pause.lock().await);
         let entry = [
             format!("PUT {} ", plan.key(write)).as_bytes(),
             &plan.value(write),
