@@ -55,7 +55,7 @@ const RUNNING_MAX: usize = 256;
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 
-/// The least time between two lines of [`Disk::log_failure`].
+/// The least time between two lines of [`Disk::log_failure`] about the same action.
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(300);
 
 /// If a copy seems unread for 50 years, the keeper suspects damage, and checks it at once. A wrong clock must not cause that.
@@ -106,8 +106,8 @@ pub struct Disk {
     has_new_damage: AtomicBool,
     /// When the disk has last refused a part.
     write_failed: Mutex<Option<Instant>>,
-    /// When [`Disk::log_failure`] has last written a line.
-    failure_logged: Mutex<Option<Instant>>,
+    /// When [`Disk::log_failure`] has last written a line about each action.
+    failure_logged: Mutex<BTreeMap<&'static str, Instant>>,
     /// Locked while this process has the folder.
     lock: File,
     /// The folder `parts` that this process syncs.
@@ -334,10 +334,11 @@ impl Disk {
     }
 
     /// Tells the operator that something cannot be done on this disk. The cause often lasts, so most calls are silent.
-    pub fn log_failure(&self, action: &str, path: &Path, error: &io::Error) {
+    pub fn log_failure(&self, action: &'static str, path: &Path, error: &io::Error) {
         let mut logged = locked(&self.failure_logged);
-        if logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
-            *logged = Some(Instant::now());
+        let last = logged.get(action);
+        if last.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
+            logged.insert(action, Instant::now());
             tracing::error!("check this disk: cannot {action} {path:?}: {error}");
         }
     }
@@ -844,9 +845,14 @@ mod tests {
         // Also root cannot remove a folder as if it were a file.
         fs::remove_file(disk.path(1)).unwrap();
         fs::create_dir(disk.path(1)).unwrap();
+        // Another failure that lasts is logged, too, and does not hide this one.
+        let aside = folder.path().join("aside");
+        fs::remove_dir(&aside).unwrap();
+        fs::write(&aside, b"no folder").unwrap();
+        assert!(disk.has_aside() && locked(&disk.failure_logged).contains_key("read"));
         let logged = [(); 2].map(|()| {
             assert!(disk.delete(1).is_err());
-            locked(&disk.failure_logged).unwrap()
+            locked(&disk.failure_logged)["delete"]
         });
         assert_eq!(logged[0], logged[1], "only the first failure is logged");
         assert_eq!(disk.list(0..=u64::MAX, 9).len(), 1);
@@ -873,7 +879,7 @@ mod tests {
         let disk = Disk::open(&folder).unwrap();
         assert!(disk.check_in_place().is_ok() && disk.is_writable(Instant::now()));
         fs::rename(&folder, data.path().join("hidden")).unwrap();
-        assert!(disk.room_to_report().is_err() && locked(&disk.failure_logged).is_some());
+        assert!(disk.room_to_report().is_err() && !locked(&disk.failure_logged).is_empty());
         let other = Disk::open(&folder).unwrap();
         assert!(
             disk.enter_cluster(b"first").is_err(),
