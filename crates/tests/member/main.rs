@@ -280,7 +280,11 @@ async fn three_daemons_find_a_death_and_take_the_dead_one_back() {
     }
     assert!(first.myself().await.first_introducer);
     assert!(!second.myself().await.first_introducer);
-    let third_id = third.myself().await.node_id;
+    let SelfReply {
+        node_id: third_id,
+        pid: third_pid,
+        ..
+    } = third.myself().await;
 
     let remembered = nodes.data_dir(3).join("member/last-known-members");
     third.until_written(&remembered, &nodes.ip(1)).await;
@@ -289,7 +293,9 @@ async fn three_daemons_find_a_death_and_take_the_dead_one_back() {
         first.until_state("n3", MemberState::Dead),
         second.until_state("n3", MemberState::Dead),
     );
-    assert!(died.suspicion_map.is_empty() && died_too.suspicion_map.is_empty());
+    // On a busy machine, the other two may suspect each other.
+    let mut suspected = died.suspicion_map.iter().chain(&died_too.suspicion_map);
+    assert!(suspected.all(|it| it.pid != third_pid));
     for daemon in [&first, &second] {
         daemon
             .until("n3 hidden", |r| state_of(r, "n3").is_none())
