@@ -31,9 +31,12 @@ const SNAPSHOT_BYTES: u64 = 4 * MIB;
 /// What a node's disk holds is bounded by multiples of this.
 const UNIT: u64 = STATE_BYTES + SNAPSHOT_BYTES;
 
-/// Five snapshots (40 MiB): the newest, and four that peers have pulled in the last minute. The log (38 MiB): twice the size of a
-/// snapshot for those peers, once that size since the newest snapshot, ten spare segments, and the unused ends of segments.
-const RAFT_RATIO: u64 = 7;
+/// The newest snapshot, and one that a peer has pulled; the log since the newest, and twice the size of a snapshot for that peer;
+/// spare segments, and the unused ends of segments.
+const RAFT_RATIO: u64 = 6;
+
+/// On a node from which nobody pulls: the newest snapshot, the one before it, and one that is added while they are counted.
+const MAX_SNAPSHOTS: usize = 3;
 
 /// All of it: with the store, which has outcomes beside its state, and pages that are not free yet.
 const ALL_RATIO: u64 = 14;
@@ -41,7 +44,11 @@ const ALL_RATIO: u64 = 14;
 /// Otherwise a log that is never cut would pass.
 const _: () = assert!(ALL_RATIO * UNIT < TOTAL_BYTES);
 
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A node keeps a snapshot that a peer has pulled for up to 70 s.
+const CLEANUP_PATIENCE: Duration = Duration::from_secs(90);
+
+/// The writers may pause for a part of this time.
+const PATIENCE: Duration = Duration::from_secs(150);
 
 /// How often the disks are looked at.
 const SAMPLE: Duration = Duration::from_millis(50);
@@ -69,13 +76,15 @@ fn what_is_kept_is_bounded_by_the_state_and_a_cut_transfer_goes_on() {
         .map(|n| cluster.node(n).data.clone())
         .collect();
     let writers = Overwriters::start(PLAN, cluster.address(leader));
-    let stop = AtomicBool::new(false);
+    let (stop, mut most_snapshots) = (AtomicBool::new(false), [0; NODES]);
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
         scope.spawn(|| {
             while !stop.load(SeqCst) {
-                for folder in &folders {
-                    check_bound(&folder.join("raft"), RAFT_RATIO * UNIT, &writers);
+                for (folder, most) in folders.iter().zip(&mut most_snapshots) {
+                    let raft = folder.join("raft");
+                    *most = snapshots(&raft).max(*most);
+                    check_bound(&raft, RAFT_RATIO * UNIT, &writers);
                     check_bound(folder, ALL_RATIO * UNIT, &writers);
                 }
                 std::thread::sleep(SAMPLE);
@@ -83,12 +92,15 @@ fn what_is_kept_is_bounded_by_the_state_and_a_cut_transfer_goes_on() {
         });
         overwrite(&mut cluster, leader, &writers);
     });
+    // Only those who have led have served snapshots.
+    let is_tidy = most_snapshots.iter().any(|most| *most <= MAX_SNAPSHOTS);
+    assert!(is_tidy, "old snapshots stay: {most_snapshots:?}");
 }
 
-/// How much is written while a node takes a snapshot, or has yet to apply it, depends on the speed of the machine. So a folder may
-/// exceed its bound for a moment. Then the writers pause, and the node must get below the bound when it has caught up.
+/// The speed of the machine decides how much is written while a node takes a snapshot, and how many snapshots a peer pulls. So a
+/// folder may exceed its bound for a while. Then the writers pause, and the node must get below the bound.
 fn check_bound(folder: &Path, bound: u64, writers: &Overwriters) {
-    let (deadline, mut pause) = (Instant::now() + PATIENCE / 2, None);
+    let (deadline, mut pause) = (Instant::now() + CLEANUP_PATIENCE, None);
     loop {
         let bytes = disk_use(folder);
         if bytes <= bound {
@@ -98,6 +110,13 @@ fn check_bound(folder: &Path, bound: u64, writers: &Overwriters) {
         assert!(Instant::now() < deadline, "{folder:?} keeps {bytes} bytes");
         std::thread::sleep(SAMPLE);
     }
+}
+
+/// The number of complete snapshots in that folder.
+fn snapshots(folder: &Path) -> usize {
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
+    names.filter(|name| name.starts_with("snapshot-0")).count()
 }
 
 /// What a folder takes on the disk, in bytes.
