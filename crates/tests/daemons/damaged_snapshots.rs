@@ -7,18 +7,13 @@ use std::path::PathBuf;
 use wire::raft as pb;
 
 use crate::cluster::{Cluster, Process};
-use crate::snapshots::{SOON, leader_of, small, value, write};
+use crate::snapshots::{SOON, complete_snapshots, leader_of, small, value, write};
 
 const DAMAGED: &str = "is damaged at byte";
 
 fn newest_snapshot(cluster: &Cluster, number: usize) -> PathBuf {
     let folder = cluster.node(number).data.join("raft");
-    let snapshots = std::fs::read_dir(folder).unwrap().filter_map(|file| {
-        let path = file.unwrap().path();
-        let name = path.file_name()?.to_str()?.strip_prefix("snapshot-")?;
-        name.starts_with('0').then_some(path)
-    });
-    snapshots.max().unwrap()
+    complete_snapshots(&folder).max().unwrap()
 }
 
 /// Flips a byte in the middle of the newest snapshot of a node, or near its beginning.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::overwriters::{Overwriters, Plan};
 use crate::cluster_more::stop::Stop;
+use crate::snapshots::complete_snapshots;
 
 const NODES: usize = 3;
 const MIB: u64 = 1 << 20;
@@ -31,11 +32,12 @@ const SNAPSHOT_BYTES: u64 = 4 * MIB;
 /// What a node's disk holds is bounded by multiples of this.
 const UNIT: u64 = STATE_BYTES + SNAPSHOT_BYTES;
 
-/// The newest snapshot, and one that a peer has pulled; the log since the newest, and twice the size of a snapshot for that peer;
-/// spare segments, and the unused ends of segments.
+/// The bound of the folder `raft`. It has room for two snapshots: the newest, and one that a peer has fetched. The rest is for the log:
+/// the entries since the newest snapshot, older entries for that peer, and segments that are not full yet.
 const RAFT_RATIO: u64 = 6;
 
-/// On a node from which nobody pulls: the newest snapshot, the one before it, and one that is added while they are counted.
+/// A node that serves no peer has at most two snapshots: the newest, and the one that it is about to remove. The test may see a third
+/// that is added while it reads the folder.
 const MAX_SNAPSHOTS: usize = 3;
 
 /// All of it: with the store, which has outcomes beside its state, and pages that are not free yet.
@@ -44,10 +46,10 @@ const ALL_RATIO: u64 = 14;
 /// Otherwise a log that is never cut would pass.
 const _: () = assert!(ALL_RATIO * UNIT < TOTAL_BYTES);
 
-/// A node keeps a snapshot that a peer has pulled for up to 70 s.
+/// How long a folder may exceed its bound. After a peer has fetched a snapshot, the node keeps the file for up to 70 s.
 const CLEANUP_PATIENCE: Duration = Duration::from_secs(90);
 
-/// The writers may pause for a part of this time.
+/// The deadline of all other waits. It is longer, because the writers may be paused for [`CLEANUP_PATIENCE`].
 const PATIENCE: Duration = Duration::from_secs(150);
 
 /// How often the disks are looked at.
@@ -83,7 +85,7 @@ fn what_is_kept_is_bounded_by_the_state_and_a_cut_transfer_goes_on() {
             while !stop.load(SeqCst) {
                 for (folder, most) in folders.iter().zip(&mut most_snapshots) {
                     let raft = folder.join("raft");
-                    *most = snapshots(&raft).max(*most);
+                    *most = complete_snapshots(&raft).count().max(*most);
                     check_bound(&raft, RAFT_RATIO * UNIT, &writers);
                     check_bound(folder, ALL_RATIO * UNIT, &writers);
                 }
@@ -92,7 +94,7 @@ fn what_is_kept_is_bounded_by_the_state_and_a_cut_transfer_goes_on() {
         });
         overwrite(&mut cluster, leader, &writers);
     });
-    // Only those who have led have served snapshots.
+    // Only a leader keeps old snapshots for peers, so at least one node must have kept none.
     let is_tidy = most_snapshots.iter().any(|most| *most <= MAX_SNAPSHOTS);
     assert!(is_tidy, "old snapshots stay: {most_snapshots:?}");
 }
@@ -110,13 +112,6 @@ fn check_bound(folder: &Path, bound: u64, writers: &Overwriters) {
         assert!(Instant::now() < deadline, "{folder:?} keeps {bytes} bytes");
         std::thread::sleep(SAMPLE);
     }
-}
-
-/// The number of complete snapshots in that folder.
-fn snapshots(folder: &Path) -> usize {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
-    let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
-    names.filter(|name| name.starts_with("snapshot-0")).count()
 }
 
 /// What a folder takes on the disk, in bytes.
@@ -217,7 +212,7 @@ fn cut_in_the_middle(cluster: &mut Cluster, node: usize, logged: usize) -> bool 
         }
     }
     cluster.kill_process(node, Process::Raft);
-    // The file gets another name when it is complete, and the log says so only later.
+    // Look at the file, and not at the node's log: the node renames a complete file before it logs "received from".
     received(&folder) >= SOME_BYTES
 }
 

@@ -1,6 +1,6 @@
 //! Nothing grows for ever, and nobody is left behind: snapshots with real daemons (§7).
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -53,6 +53,13 @@ pub fn write(cluster: &Cluster, node: usize, numbers: std::ops::Range<usize>) {
 pub fn leader_of(cluster: &Cluster) -> usize {
     let among: Vec<usize> = cluster.numbers().collect();
     cluster.wait_for_leader(&among, None, SOON)
+}
+
+/// The files of the complete snapshots in a node's folder `raft`. There are none if the folder is missing.
+pub fn complete_snapshots(folder: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = folder.read_dir().into_iter().flatten().flatten();
+    let complete = files.filter(|it| it.file_name().to_string_lossy().starts_with("snapshot-0"));
+    complete.map(|file| file.path())
 }
 
 #[test]

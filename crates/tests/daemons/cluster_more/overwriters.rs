@@ -89,7 +89,7 @@ impl Overwriters {
         }
     }
 
-    /// No further write begins until the result is dropped.
+    /// Pauses the writers until the caller drops the guard. Writes that have begun go on.
     pub fn pause(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.shared.pause.blocking_lock()
     }
