@@ -13,7 +13,7 @@ use wire::status::detail_of;
 
 use crate::cluster::{Cluster, Process};
 use crate::cluster_more::stop::Stop;
-use crate::snapshots::{Machine, SOON, small, value, write};
+use crate::snapshots::{Machine, SOON, complete_snapshots, small, value, write};
 
 /// What `raft-client` exits with.
 const DAMAGED: i32 = 20;
@@ -371,8 +371,8 @@ fn a_node_that_is_killed_while_it_restores_begins_again() {
     // Each attempt first removes the copy of the one before, so that it needs no more room.
     for (blocks, has_snapshot) in [(60, false), (4000, true), (60, false)] {
         die_beyond(&cluster, blocks);
-        let complete = |name: String| name.starts_with("snapshot-0");
-        assert_eq!(names(&data.join("raft")).any(complete), has_snapshot);
+        let complete = complete_snapshots(&data.join("raft")).count();
+        assert_eq!(complete > 0, has_snapshot);
         assert!(!names(&data.join("raft")).any(|name| name.starts_with("log-0")));
         assert!(data.join("restore.snapshot").exists());
     }
