@@ -35,6 +35,10 @@ const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files/asi
 const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \
     may have files that the log does not know: `defish rescue` saves them";
 
+/// The warning while the list has only stores of the cluster before a restore or recovery.
+const NONE_STARTED: &str = "no file store has started since the restore or recovery, so the figures above are old, and S3 does not \
+    answer. If this lasts, read the logs of the nodes";
+
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
     "new files of more than 1 KiB are refused: too few nodes answer and have room";
@@ -159,11 +163,12 @@ impl Health {
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
         // The counts do not say whether the damaged copies are among the absent ones. A sum could count them twice.
         let mut copies_short = absent.values().sum::<u64>().max(index.damaged);
-        let mut warnings = Vec::new();
         // After a recovery or a restore, nobody calls the stores that have not started in the new cluster.
-        if stores.iter().filter(|it| it.start >= index.first).count() > 1 {
-            warnings = firewall_warnings(&trusted_reports, &store_rows);
-        }
+        let mut warnings = match stores.iter().filter(|it| it.start >= index.first).count() {
+            0 if !stores.is_empty() => vec![NONE_STARTED.to_owned()],
+            0 | 1 => Vec::new(),
+            _ => firewall_warnings(&trusted_reports, &store_rows),
+        };
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);

@@ -252,7 +252,15 @@ impl IndexClient {
             reply = send() => reply?,
             () = failed_over => send().await?,
         };
-        decode(reply.kind(), &reply.data)
+        let mut answer = decode(reply.kind(), &reply.data)?;
+        // A restored index learns of its new cluster only when the first store starts. Until then, all its ids are of the old one.
+        if let Reply::Status(index) = &mut answer
+            && !index.cluster.is_empty()
+            && index.cluster != reply.cluster_id
+        {
+            index.first = index.next;
+        }
+        Ok(answer)
     }
 
     /// Appends a command that does no harm if it runs twice.

@@ -387,6 +387,31 @@ fn a_restored_cluster_does_not_count_on_stores_that_serve_the_old_one() {
 }
 
 #[test]
+fn reports_in_a_snapshot_do_not_count_while_no_store_has_started_after_the_restore() {
+    let (old, mut new) = (Files::started(1), Files::new(1));
+    let (saved, data) = (old.file("saved"), new.cluster.data(1));
+    old.cluster.says(&["snapshot", "save", &saved]);
+    let into = data.to_str().unwrap();
+    new.cluster
+        .says(&["snapshot", "restore", &saved, "--data", into]);
+    // The store waits for this pipe, as it would for a slow disk.
+    std::fs::create_dir(data.join("files")).unwrap();
+    let pipe = Command::new("mkfifo").arg(data.join("files/mark")).status();
+    assert!(pipe.unwrap().success());
+    new.cluster.start(1);
+    let status = new.cluster.eventually("the log answers", SOON, |_| {
+        let status = String::from_utf8(new.run(1, &["status"]).stdout).unwrap();
+        status.contains("n1: disk").then_some(status)
+    });
+    let left = String::from_utf8(new.run(1, &["leave", "n1"]).stderr).unwrap();
+    let warnings = (
+        status.contains("LOOK: no file store has started"),
+        left.contains("keep its disk"),
+    );
+    assert_eq!(warnings, (true, true), "{status}{left}");
+}
+
+#[test]
 fn a_node_with_a_cloned_folder_becomes_a_new_store() {
     let mut files = Files::started(2);
     let here = files.file("here");
