@@ -304,6 +304,9 @@ def listings():
     for listing in (other.list_objects, other.list_objects_v2, other.list_object_versions):
         for prefix in ("c++ %3A/", "not in XML \x01/", "not in XML \ufffe/"):
             assert urllib.parse.unquote_plus(listing(Bucket="names", Prefix=prefix, EncodingType="url")["Prefix"]) == prefix
+        for asked, answer in [("URL", ("url", "c%2B%2B")), ("unknown", (None, "c++"))]:
+            page = listing(Bucket="names", Prefix="c++", EncodingType=asked)
+            assert (page.get("EncodingType"), page["Prefix"]) == answer, page
     refused("BucketNotEmpty", one.delete_bucket, Bucket="names")
     gone = one.delete_objects(Bucket="names", Delete={"Objects": [{"Key": name} for name in names + ["none"]]})
     assert len(gone["Deleted"]) == len(names) + 1 and "Errors" not in gone
@@ -503,6 +506,16 @@ def refusals():
     assert send("PUT", "/one/c", {"x-amz-copy-source": "one/copy", "x-amz-copy-source-if-modified-since": "2099-01-01"}) == 400
     assert send("PUT", "/one/c?x-amz-copy-source=one%2Fcopy") == 501
     assert send("DELETE", "/one/copy?x-amz-if-match-size=5") == 501
+    # Only the DELETE of a file evaluates these conditions.
+    for method, path in [("PUT", "/one/c"), ("POST", "/one/c?uploads="), ("DELETE", "/one/c?uploadId=5"), ("DELETE", "/bare")]:
+        assert send(method, path, {"x-amz-if-match-size": "5"}) == 501, (method, path)
+    assert send("DELETE", "/one/copy", {"x-amz-if-invented-next-year": "5"}) == 501
+    # These parameters count only in a presigned address.
+    for parameter in ("x-amz-checksum-crc32=y%2FQ5Jg%3D%3D", "Content-MD5=1B2M2Y8AsgTpgAmY7PhCfg%3D%3D", "x-amz-acl=public-read"):
+        assert send("PUT", "/one/c?" + parameter, data=b"other bytes") == 501, parameter
+    # The Windows shell keeps the apostrophes. Every caller would get the lock.
+    for star in ("'*'", "\\*"):
+        refused("InvalidArgument", one.put_object, Bucket="one", Key="c", Body=b"", IfNoneMatch=star)
     assert send("DELETE", "/bare?uploadId=5") == 501
     assert send("POST", "/one?delete=", data=b"<Delete><Object><Key>c<![CDATA[opy]]></Key></Object></Delete>") == 501
     # The Python library of MinIO writes each character beyond ASCII as a reference.

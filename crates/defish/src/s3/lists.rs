@@ -102,7 +102,9 @@ impl Node {
             xml.add(limit_tag, most);
             xml.add("IsTruncated", page.more);
             xml.add_if_any("Delimiter", &encoded(request, request.param("delimiter")));
-            xml.add_if_any("EncodingType", request.param("encoding-type"));
+            if wants_encoding(request) {
+                xml.add("EncodingType", "url");
+            }
             add_paging(xml, request, &page, marker_tag);
             for listed in &page.files {
                 xml.group(item_tag, |xml| add_listed(xml, request, listed));
@@ -215,10 +217,14 @@ fn is_v2(request: &Request) -> bool {
 
 /// A name as it stands in a list: encoded as in an address, if the client wants that.
 fn encoded(request: &Request, name: &str) -> String {
-    match request.param("encoding-type") {
-        "url" => utf8_percent_encode(name, UNRESERVED).to_string(),
-        _ => name.to_owned(),
+    match wants_encoding(request) {
+        true => utf8_percent_encode(name, UNRESERVED).to_string(),
+        false => name.to_owned(),
     }
+}
+
+fn wants_encoding(request: &Request) -> bool {
+    request.param("encoding-type").eq_ignore_ascii_case("url")
 }
 
 /// Adds to the XML of an S3 listing what the client needs to ask for the next page. ListObjectsV2 uses a continuation token. The other

@@ -10,10 +10,9 @@ use super::headers::{STORED_HEADERS, parse_date};
 use super::request::Request;
 
 /// How the headers of such features begin.
-const HEADER_PREFIXES: [&str; 7] = [
+const HEADER_PREFIXES: [&str; 6] = [
     "x-amz-copy-source-server-side-encryption",
     "x-amz-grant-",
-    "x-amz-if-match-initiated-time",
     "x-amz-object-lock-",
     "x-amz-server-side-encryption",
     "x-amz-website-redirect-location",
@@ -29,6 +28,9 @@ const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventor
 
 /// The parameters that any change may have, besides headers: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature";
+
+/// Amazon's own conditions that are evaluated, and only by the DELETE of a file.
+const DELETE_CONDITIONS: [&str; 2] = ["x-amz-if-match-last-modified-time", "x-amz-if-match-size"];
 
 /// The prefixes of the headers that name a condition or the source of a copy.
 const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
@@ -75,20 +77,25 @@ pub fn check_request(request: &Request) -> S3Result<()> {
     if !method.is_safe() {
         refuse_unusable_headers(request)?;
         refuse_unused_copy_headers(request)?;
+        refuse_unused_conditions(request)?;
     }
     check_headers(&request.http.headers)
 }
 
 /// Whether a parameter is a header that a library has copied into a presigned address, and so names no operation. A condition, a
-/// source or a feature must also come as a header, since only that is evaluated. Those of a presigned address are headers by now.
+/// source, a checksum or a feature must also come as a header, since only that is evaluated. Those of a presigned address are headers
+/// by now.
 fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
     let is_stored = STORED_HEADERS.contains(&name.strip_prefix("response-").unwrap_or(name));
     let mut deciding = NEVER_EMPTY.iter().chain(&HEADER_PREFIXES);
-    match deciding.any(|it| name.starts_with(it)) {
-        true => request.header(name) == Some(value),
-        false => name.starts_with("x-") || name == "content-md5" || is_stored,
+    if deciding.any(|it| name.starts_with(it)) {
+        request.header(name) == Some(value)
+    } else if name.starts_with("x-amz-") || name == "content-md5" {
+        request.has("X-Amz-Signature") || request.header(name).is_some()
+    } else {
+        name.starts_with("x-") || is_stored
     }
 }
 
@@ -109,6 +116,10 @@ fn refuse_unusable_headers(request: &Request) -> S3Result<()> {
         let is_date = name.as_str().ends_with("-since") && name != "if-modified-since";
         let problem = match String::from_utf8_lossy(value.as_bytes()) {
             text if bare_etag(&text).is_empty() => "is empty",
+            // Some shells keep the apostrophes of `'*'`. No file has that ETag, so every caller would get a lock.
+            text if name.as_str().ends_with("-match") && has_quoted_star(&text) => {
+                "has other characters beside its *, perhaps quotes of a shell"
+            }
             text if is_date && parse_date(&text).is_none() => {
                 "is no date like Mon, 04 Jan 2027 05:00:00 GMT"
             }
@@ -120,6 +131,11 @@ fn refuse_unusable_headers(request: &Request) -> S3Result<()> {
         ));
     }
     Ok(())
+}
+
+fn has_quoted_star(etags: &str) -> bool {
+    let mut etags = etags.split(',').map(bare_etag);
+    etags.any(|it| it.contains('*') && it != "*")
 }
 
 /// Refuses a range or a condition for the source of a copy that would not count. The request would write other bytes than were meant.
@@ -141,16 +157,26 @@ fn refuse_unused_copy_headers(request: &Request) -> S3Result<()> {
     Ok(())
 }
 
+/// Refuses a change that has one of Amazon's own conditions, unless it is evaluated.
+fn refuse_unused_conditions(request: &Request) -> S3Result<()> {
+    let deletes_file = request.http.method == Method::DELETE
+        && !request.key.is_empty()
+        && !request.has("uploadId");
+    for name in request.http.headers.keys().map(|it| it.as_str()) {
+        if name.starts_with("x-amz-if-") && !(deletes_file && DELETE_CONDITIONS.contains(&name)) {
+            let sentence = format!("this request cannot have {name}, and nothing was changed");
+            return Err(s3_error!(NotImplemented, "{sentence}"));
+        }
+    }
+    Ok(())
+}
+
 /// Checks the headers of a request, or the fields of a form.
 pub fn check_headers(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
         if !is_supported(name.as_str(), value) {
             let sentence = format!("this store does not know {name}: {value:?}");
             return Err(s3_error!(NotImplemented, "{sentence}"));
-        }
-        // A condition such as If-Match that is given twice is ambiguous.
-        if name.as_str().starts_with("if-") && headers.get_all(name).iter().count() > 1 {
-            return Err(s3_error!(InvalidRequest, "{name} is there twice"));
         }
     }
     Ok(())
