@@ -36,8 +36,8 @@ const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node
     may have files that the log does not know: `defish rescue` saves them";
 
 /// The warning while the list has only stores of the cluster before a restore or recovery.
-const NONE_STARTED: &str = "no file store has started since the restore or recovery, so the figures above are old, and S3 does not \
-    answer. If this lasts, read the logs of the nodes";
+pub const NONE_STARTED: &str = "no file store has started since the restore or recovery: S3 does not answer, and what the log knows \
+    about the disks is old. If this lasts, read the logs of the nodes";
 
 /// The warning when too few stores take uploads.
 const UNWRITABLE: &str =
@@ -246,17 +246,21 @@ impl Health {
         }
     }
 
+    /// Whether this is one of the warnings.
+    pub fn warns(&self, warning: &str) -> bool {
+        self.look.iter().any(|it| it == warning)
+    }
+
     /// Why the disk of a store may still be needed, although the log counts no copy on it.
     pub fn reasons_to_keep_disk(&self, store: &StoreHealth) -> Vec<&'static str> {
         // A damaged copy is not counted, and may have the last good bytes of a block. A disk that is not mounted looks like a replaced one.
-        let is_shown = |warning: &&str| self.look.iter().any(|it| it == warning);
         let warnings = [UNREADABLE, DAMAGED, REPLACED, ONE_HOLDER].into_iter();
         let own = [
             store.has_aside.then_some(HAS_ASIDE),
             store.may_have_unknown_parts.then_some(UNKNOWN_PARTS),
         ];
         warnings
-            .filter(is_shown)
+            .filter(|it| self.warns(it))
             .chain(own.into_iter().flatten())
             .collect()
     }
@@ -293,7 +297,7 @@ impl Health {
             .max();
         // `look` has the warnings for the operator.
         let advice = self.look.len() as u64;
-        let refused = u64::from(self.look.iter().any(|it| it == UNWRITABLE));
+        let refused = u64::from(self.warns(UNWRITABLE));
         // Name, help text and value of each gauge.
         let gauges = [
             ("files", "Files", self.files),

@@ -404,11 +404,11 @@ fn reports_in_a_snapshot_do_not_count_while_no_store_has_started_after_the_resto
         status.contains("n1: disk").then_some(status)
     });
     let left = String::from_utf8(new.run(1, &["leave", "n1"]).stderr).unwrap();
-    let warnings = (
-        status.contains("LOOK: no file store has started"),
-        left.contains("keep its disk"),
-    );
-    assert_eq!(warnings, (true, true), "{status}{left}");
+    assert!(!stores(&new.cluster).unwrap()[0].leaving, "{left}");
+    let damaged = String::from_utf8(new.run(1, &["ls", "--damaged"]).stderr).unwrap();
+    for said in [status, left, damaged] {
+        assert!(said.contains("no file store has started"), "{said}");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use defish_core::limits::RECORDS;
 use defish_core::model::{Buckets, List, Listed, Listing, Part, Question, Why};
 
 use super::{printable, remote::bare_name};
-use crate::health::Health;
+use crate::health::{Health, NONE_STARTED};
 use crate::index::{IndexClient, IndexError, part_ids};
 
 /// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
@@ -100,7 +100,11 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
 /// `defish ls --damaged`: prints the files with a part that is damaged, or whose holders are all gone for good: off the list of
 /// stores, or away and told to leave. Such a store stays on the list until these files are deleted or written again.
 pub async fn print_damaged(index: &IndexClient) -> Result<()> {
-    let mut stores = Health::query(index).await?.stores;
+    let health = Health::query(index).await?;
+    if health.warns(NONE_STARTED) {
+        output::complain(NONE_STARTED);
+    }
+    let mut stores = health.stores;
     stores.retain(|it| !(it.is_away && it.is_leaving));
     let has_holder = |part: &Part| stores.iter().any(|it| part.is_on(it.store));
     print_files_with(index, |part| part.damaged || !has_holder(part)).await

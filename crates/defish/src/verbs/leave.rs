@@ -9,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Index, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{DAMAGED, Health, StoreHealth, UNREADABLE};
+use crate::health::{DAMAGED, Health, NONE_STARTED, StoreHealth, UNREADABLE};
 use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
@@ -20,8 +20,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// otherwise the operator is told to stop the node, and the command fails if the disk may still be needed. With `undo`, it only
 /// clears the mark.
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
-    let stores = Health::query(index).await?.stores;
-    let found = find_store(&stores, node)?;
+    let before = Health::query(index).await?;
+    let found = find_store(&before.stores, node)?;
     let (store, held_copies) = (found.store, found.copies);
     // Builds the Raft command that sets the status of the store.
     let set_status = |going: Going| {
@@ -32,13 +32,17 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         index.append(set_status(Going::Stays)).await?;
         return Ok(writeln!(stdout(), "{node} stays")?);
     }
+    ensure!(
+        !before.warns(NONE_STARTED),
+        "{NONE_STARTED}. Nothing was changed"
+    );
     let can_take_over = |it: &&StoreHealth| it.store != store && it.stays_and_answers();
     let may_leave = |all: &[StoreHealth]| {
         let is_empty = all.iter().all(|it| it.store != store || it.copies == 0);
         found.is_leaving || is_empty || all.iter().filter(can_take_over).count() >= COPIES
     };
     ensure!(
-        may_leave(&stores),
+        may_leave(&before.stores),
         "{node} holds {}, and each file needs {COPIES} other stores: add a node first, or start those that are away. Nothing was \
          changed. Without {node}, each of its files has a copy less",
         copies(held_copies)
