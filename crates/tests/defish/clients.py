@@ -431,6 +431,7 @@ def signed_headers():
         assert answer_to("PUT", address, yours).status == 403
         assert answer_to("PUT", address.replace("who=me", "who=you")).status == 403
         assert answer_to("PUT", address + "&x-amz-copy-source=one%2Fc").status == 403
+    assert answer_to("PUT", presign(version_2, "PUT", "/one/signed", {"x-amz-meta-empty": ""})).status == 200
     # A service may also give out signed headers. Their owner must not get more than the one upload.
     request = AWSRequest("PUT", sys.argv[1] + "/one/signed", mine, b"")
     S3SigV4Auth(key, "s3", "us-east-1").add_auth(request)
@@ -510,6 +511,8 @@ def refusals():
     for method, path in [("PUT", "/one/c"), ("POST", "/one/c?uploads="), ("DELETE", "/one/c?uploadId=5"), ("DELETE", "/bare")]:
         assert send(method, path, {"x-amz-if-match-size": "5"}) == 501, (method, path)
     assert send("DELETE", "/one/copy", {"x-amz-if-invented-next-year": "5"}) == 501
+    for date, status in [("Mon, 04 Jan 2021 05:00:00 UTC", 412), ("yesterday", 400)]:
+        assert send("DELETE", "/one/copy", {"x-amz-if-match-last-modified-time": date}) == status, date
     # These parameters count only in a presigned address.
     for parameter in ("x-amz-checksum-crc32=y%2FQ5Jg%3D%3D", "Content-MD5=1B2M2Y8AsgTpgAmY7PhCfg%3D%3D", "x-amz-acl=public-read"):
         assert send("PUT", "/one/c?" + parameter, data=b"other bytes") == 501, parameter
@@ -578,6 +581,12 @@ def forms():
         policy = base64.b64encode(json.dumps(policy).encode()).decode()
         assert post_form(name, changed={"policy": policy, "signature": sign(policy)}) == status, conditions
     assert post_form("forms/cat", changed={"signature": None, "x-amz-signature": None}) == 400
+    # The S3 library drops these fields, and all that follows the first file.
+    for field in ("If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha512"):
+        assert post_form("forms/cat", **{field: "5"}) == 501, field
+    assert post_form("forms/cat", headers={"x-amz-if-match-size": "5"}) == 501
+    then = 'meow\r\n--cut\r\nContent-Disposition: form-data; name="{}"\r\n\r\nbark'
+    assert (post_form("forms/cat", then.format("file")), post_form("form", then.format("submit"))) == (400, 204)
     assert one.list_objects_v2(Bucket="one", Prefix="forms/")["KeyCount"] == 0
 
 

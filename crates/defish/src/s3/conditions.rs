@@ -12,6 +12,10 @@ use crate::node::Node;
 const CONDITION_FAILED: &str =
     "the file is not the one that the condition names, and was not changed";
 
+/// Amazon's own conditions, on the date and the size of a file. Only a DELETE takes them.
+pub const DELETE_IF_DATE: &str = "x-amz-if-match-last-modified-time";
+pub const DELETE_IF_SIZE: &str = "x-amz-if-match-size";
+
 /// The headers in which a request has its conditions on one file.
 pub struct Conditions<'a> {
     if_match: Option<&'a str>,

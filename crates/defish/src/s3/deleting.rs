@@ -1,17 +1,17 @@
 //! Deletes one file, or many at once.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::collections::BTreeMap;
 
 use defish_core::limits::RECORDS;
 use defish_core::model::{Delete, Deleted, Deletion, File, Order, Path};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use httpdate::HttpDate;
 use s3s::dto::{self, ETag, ObjectIdentifier};
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::conditions::{Conditions, precondition_failed};
+use super::conditions::{Conditions, DELETE_IF_DATE, DELETE_IF_SIZE, precondition_failed};
+use super::headers::{parse_date, whole_seconds};
 use super::request::{Request, Response};
-use super::{checks::Checks, headers::whole_seconds, xml::Xml};
+use super::{checks::Checks, xml::Xml};
 use crate::node::Node;
 
 /// How many files of one request are looked for at the same time.
@@ -31,14 +31,15 @@ impl Node {
         }
         // With a condition, the request also fails if the file is replaced before the command runs.
         let judged = found.as_ref().filter(|_| conditions.restrict_write());
-        let date: Option<HttpDate> = request.parse_header("x-amz-if-match-last-modified-time")?;
+        // `check_request` has refused a date that is not valid.
+        let date = request.header(DELETE_IF_DATE).and_then(parse_date);
         let dated = judged.filter(|_| conditions.date_counts());
         let judged_date = dated.map(|it| whole_seconds(it.date));
         let wanted = ObjectIdentifier {
             key: request.key.clone(),
             e_tag: judged.map(|file| ETag::Strong(file.etag.clone())),
-            last_modified_time: date.map(SystemTime::from).or(judged_date).map(Into::into),
-            size: request.parse_header("x-amz-if-match-size")?,
+            last_modified_time: date.or(judged_date).map(Into::into),
+            size: request.parse_header(DELETE_IF_SIZE)?,
             version_id: None,
         };
         let mut failed = self.delete(path, &[wanted], &[found]).await?;

@@ -11,8 +11,9 @@ use s3s::{Body, S3, S3Request, S3Result, s3_error};
 
 use super::headers::{headers_to_keep, set, set_from_client, with_header};
 use super::request::{Response, location};
+use super::unsupported::{check_headers, is_refused_in_form};
 use super::xml::{DECLARATION, Xml};
-use super::{checks::Checks, storing::Put, unsupported::check_headers};
+use super::{checks::Checks, storing::Put};
 use crate::node::Node;
 
 /// In the fields of a form, this stands for the name that the file has in the browser.
@@ -23,11 +24,15 @@ const FILE_NAMES_MAX: usize = 16;
 
 /// Splits a form into the text before its file, and the rest, which begins with the file's name. The text is empty if there is no file.
 fn split_at_file(form: &[u8]) -> (&str, &[u8]) {
+    let (fields, file) = form.split_at(find_file(form).unwrap_or(0));
+    (str::from_utf8(fields).unwrap_or_default(), file)
+}
+
+/// The position after the name of the first field `file`.
+fn find_file(form: &[u8]) -> Option<usize> {
     let marker = b"; name=\"file\"";
     let is_marker = |it: &[u8]| it.eq_ignore_ascii_case(marker);
-    let begin = form.windows(marker.len()).position(is_marker);
-    let (fields, file) = form.split_at(begin.map_or(0, |at| at + marker.len()));
-    (str::from_utf8(fields).unwrap_or_default(), file)
+    Some(form.windows(marker.len()).position(is_marker)? + marker.len())
 }
 
 /// Makes a form ready for the S3 library, which then judges it by its policy. `bucket` is the one in the address.
@@ -46,12 +51,37 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
             "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
         s3_error!(MalformedPOSTRequest, "{sentence}")
     })?;
+    // The library would drop these fields, and a second file, without an error.
+    let field_names = names.split("; name=\"").skip(1);
+    refuse_names(field_names.filter_map(|it| it.split('"').next()))?;
+    if has_second_file(file, boundary) {
+        let sentence = "a form can bring only one file. Nothing was stored";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
+    }
     // Add the field `bucket`. A policy must name every field, so it must then name the bucket, as in S3.
     let head = format!("{boundary}\r\nContent-Disposition: form-data; name=\"bucket\"\r\n\r\n");
     let name = file_name(file).unwrap_or(FILE_NAME);
     let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
     let fields = format!("{head}{bucket}\r\n{fields}");
     Ok([fields.as_bytes(), file].concat().into())
+}
+
+/// Refuses a form if one of these fields or headers is a condition, or a checksum of an unknown kind.
+fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
+    match names.find(|it| is_refused_in_form(it)) {
+        Some(name) => Err(s3_error!(
+            NotImplemented,
+            "a form cannot have {name}. Nothing was stored"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Whether another field named `file` follows the first. `file` is the second half of [`split_at_file`].
+fn has_second_file(file: &[u8], boundary: &str) -> bool {
+    let end = format!("\r\n{boundary}\r\n");
+    let end = file.windows(end.len()).position(|it| it == end.as_bytes());
+    end.and_then(|at| find_file(&file[at..])).is_some()
 }
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
@@ -120,8 +150,7 @@ impl S3 for Node {
         self.find(&mut put.path).await?;
         check_content_type(&request.input)?;
         let location = location(&request, bucket, key);
-        let is_condition = |name: &HeaderName| name.as_str().starts_with("if-");
-        let has_condition = request.headers.keys().any(is_condition);
+        refuse_names(request.headers.keys().map(HeaderName::as_str))?;
         let (form, mut headers) = (request.input, HeaderMap::new());
         // `prepare` has found nothing to put in its place. All such uploads would overwrite one file.
         if form.key.contains(FILE_NAME) {
@@ -129,13 +158,12 @@ impl S3 for Node {
                 "the file of the form has no usable name for ${filename}. Nothing was stored";
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
-        let has_condition = has_condition || form.if_match.or(form.if_none_match).is_some();
         let has_lock =
             form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
         let has_encryption =
             form.server_side_encryption.is_some() || form.sse_customer_algorithm.is_some();
-        if has_condition || has_lock || has_encryption || form.write_offset_bytes.is_some() {
-            let sentence = "a form cannot have a condition, a lock, encryption or an offset. Nothing was stored";
+        if has_lock || has_encryption || form.write_offset_bytes.is_some() {
+            let sentence = "a form cannot have a lock, encryption or an offset. Nothing was stored";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
         // The library has parsed this date. If the field is missing, the header is empty, and is not kept.

@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, Method};
 use s3s::{S3Result, s3_error};
 
 use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
-use super::conditions::bare_etag;
+use super::conditions::{DELETE_IF_DATE, DELETE_IF_SIZE, bare_etag};
 use super::headers::{STORED_HEADERS, parse_date};
 use super::request::Request;
 
@@ -28,9 +28,6 @@ const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventor
 
 /// The parameters that any change may have, besides headers: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature";
-
-/// Amazon's own conditions that are evaluated, and only by the DELETE of a file.
-const DELETE_CONDITIONS: [&str; 2] = ["x-amz-if-match-last-modified-time", "x-amz-if-match-size"];
 
 /// The prefixes of the headers that name a condition or the source of a copy.
 const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
@@ -83,8 +80,8 @@ pub fn check_request(request: &Request) -> S3Result<()> {
 }
 
 /// Whether a parameter is a header that a library has copied into a presigned address, and so names no operation. A condition, a
-/// source, a checksum or a feature must also come as a header, since only that is evaluated. Those of a presigned address are headers
-/// by now.
+/// source, a checksum or a feature must also come as a header, since only that is evaluated. The parameters `x-amz-...` of a presigned
+/// address are headers by now.
 fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
@@ -93,7 +90,7 @@ fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     if deciding.any(|it| name.starts_with(it)) {
         request.header(name) == Some(value)
     } else if name.starts_with("x-amz-") || name == "content-md5" {
-        request.has("X-Amz-Signature") || request.header(name).is_some()
+        request.has("X-Amz-Signature") || request.http.headers.contains_key(name)
     } else {
         name.starts_with("x-") || is_stored
     }
@@ -112,12 +109,14 @@ fn refuse_unusable_headers(request: &Request) -> S3Result<()> {
         if !NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it)) {
             continue;
         }
+        let name = name.as_str();
         // `If-Modified-Since` counts only for reads.
-        let is_date = name.as_str().ends_with("-since") && name != "if-modified-since";
+        let is_date =
+            name.ends_with("-since") && name != "if-modified-since" || name == DELETE_IF_DATE;
         let problem = match String::from_utf8_lossy(value.as_bytes()) {
             text if bare_etag(&text).is_empty() => "is empty",
             // Some shells keep the apostrophes of `'*'`. No file has that ETag, so every caller would get a lock.
-            text if name.as_str().ends_with("-match") && has_quoted_star(&text) => {
+            text if name.ends_with("-match") && has_quoted_star(&text) => {
                 "has other characters beside its *, perhaps quotes of a shell"
             }
             text if is_date && parse_date(&text).is_none() => {
@@ -163,12 +162,21 @@ fn refuse_unused_conditions(request: &Request) -> S3Result<()> {
         && !request.key.is_empty()
         && !request.has("uploadId");
     for name in request.http.headers.keys().map(|it| it.as_str()) {
-        if name.starts_with("x-amz-if-") && !(deletes_file && DELETE_CONDITIONS.contains(&name)) {
+        if name.starts_with("x-amz-if-")
+            && !(deletes_file && [DELETE_IF_DATE, DELETE_IF_SIZE].contains(&name))
+        {
             let sentence = format!("this request cannot have {name}, and nothing was changed");
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
     }
     Ok(())
+}
+
+/// Whether the name of a header, or of a form's field, is that of a condition or of an unknown checksum. A form cannot have these.
+pub fn is_refused_in_form(name: &str) -> bool {
+    let is_known = |kind| CHECKSUM_NAMES.contains(&kind) || ["algorithm", "type"].contains(&kind);
+    let checksum = name.strip_prefix(CHECKSUM_PREFIX);
+    name.starts_with("if-") || name.starts_with("x-amz-if-") || !checksum.is_none_or(is_known)
 }
 
 /// Checks the headers of a request, or the fields of a form.
