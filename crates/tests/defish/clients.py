@@ -585,8 +585,10 @@ def forms():
     for field in ("If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha512"):
         assert post_form("forms/cat", **{field: "5"}) == 501, field
     assert post_form("forms/cat", headers={"x-amz-if-match-size": "5"}) == 501
-    then = 'meow\r\n--cut\r\nContent-Disposition: form-data; name="{}"\r\n\r\nbark'
-    assert (post_form("forms/cat", then.format("file")), post_form("form", then.format("submit"))) == (400, 204)
+    renamed = {"If-None-Match": None, "${filename}": "*"}
+    assert post_form("form", file_name="If-None-Match", changed=renamed, **{"If-None-Match": "*"}) == 501
+    for field, status in [('"file"; filename="dog"', 400), ('"file"; filename=""', 204), ('"submit"', 204)]:
+        assert post_form("form", f"meow\r\n--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n") == status, field
     assert one.list_objects_v2(Bucket="one", Prefix="forms/")["KeyCount"] == 0
 
 

@@ -81,7 +81,9 @@ fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
 fn has_second_file(file: &[u8], boundary: &str) -> bool {
     let end = format!("\r\n{boundary}\r\n");
     let end = file.windows(end.len()).position(|it| it == end.as_bytes());
-    end.and_then(|at| find_file(&file[at..])).is_some()
+    let after_first = &file[end.unwrap_or(file.len())..];
+    // A browser also sends an input for which no file was chosen.
+    find_file(after_first).is_some_and(|at| !after_first[at..].starts_with(b"; filename=\"\""))
 }
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
@@ -158,12 +160,14 @@ impl S3 for Node {
                 "the file of the form has no usable name for ${filename}. Nothing was stored";
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
+        // An uploader can hide a field from `prepare`, for example by naming it `${filename}`.
+        let has_condition = form.if_match.or(form.if_none_match).is_some();
         let has_lock =
             form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
         let has_encryption =
             form.server_side_encryption.is_some() || form.sse_customer_algorithm.is_some();
-        if has_lock || has_encryption || form.write_offset_bytes.is_some() {
-            let sentence = "a form cannot have a lock, encryption or an offset. Nothing was stored";
+        if has_condition || has_lock || has_encryption || form.write_offset_bytes.is_some() {
+            let sentence = "a form cannot have a condition, a lock, encryption or an offset. Nothing was stored";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
         // The library has parsed this date. If the field is missing, the header is empty, and is not kept.
