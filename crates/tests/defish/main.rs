@@ -27,9 +27,10 @@ mod retries;
 mod s3;
 mod secure;
 
+use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io::{Seek as _, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::{ffi::OsStrExt as _, fs::PermissionsExt as _};
 
 use cluster::Process;
 use files::{Files, SOON, have_copies};
@@ -326,6 +327,27 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     assert_eq!(files.says(1, &["get", name, "-"]), "meow");
     files.says(1, &["delete", name]);
     assert_eq!(files.says(1, &["ls", "s3://photos"]), top);
+    assert_eq!(files.says(1, &["ls", "/photos"]), top);
+
+    // The variable with the bucket is not set.
+    let name = "s3:///photos/it's a cat";
+    for words in [
+        &["put", &here, name][..],
+        &["get", name, "-"],
+        &["ls", name],
+        &["delete", name],
+    ] {
+        assert!(!files.run(1, words).status.success(), "{words:?}");
+    }
+    // Different files would get the same name.
+    let latin_1 = files.cluster.folder().join(OsStr::from_bytes(b"M\xfcller"));
+    std::fs::write(&latin_1, "meow").unwrap();
+    for local in [latin_1, "/dev/stdin".into(), "/dev/fd/0".into()] {
+        let mut put = files.command(1, &["put"]);
+        let refused = put.arg(&local).arg("photos/").output().unwrap();
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(said.contains("write a name after"), "{local:?}: {said}");
+    }
 
     let refused = files.run(1, &["put", &here, "My_Photos/"]);
     let said = String::from_utf8_lossy(&refused.stderr);

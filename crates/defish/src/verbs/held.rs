@@ -15,7 +15,7 @@ use crate::index::{IndexClient, IndexError, part_ids};
 pub async fn ls(index: &IndexClient, remote: &str) -> Result<()> {
     let remote = bare_name(remote);
     let (bucket, key) = remote.split_once('/').unwrap_or((remote, ""));
-    if bucket.is_empty() {
+    if remote.is_empty() {
         let Buckets { buckets } = index.query(Question::Buckets(())).await?;
         return buckets.keys().try_for_each(|it| print_name(it, ""));
     }

@@ -52,16 +52,25 @@ pub struct Put {
     s3: remote::Options,
 }
 
+/// The name of a local file, without its folder. A pipe such as `-` or `/dev/fd/63` has none.
+fn own_name(local: &Path) -> Option<&str> {
+    let pipes = ["-", "/dev/stdin", "/dev/fd", "/proc/self/fd"];
+    let is_pipe = pipes.iter().any(|it| local.starts_with(it));
+    local.file_name()?.to_str().filter(|_| !is_pipe)
+}
+
 impl Put {
     /// Uploads the file. If `remote` ends with a slash, the name of the local file is appended.
     pub async fn run(self) -> Result<()> {
         let s3 = &self.s3.clone().open()?;
-        let mut path = bare_name(&self.remote).to_owned();
-        if path.ends_with('/') {
-            ensure!(self.local != Path::new("-"), "write a name after {path}");
-            path += &self.local.file_name().unwrap_or_default().to_string_lossy();
+        let mut remote = self.remote.clone();
+        if remote.ends_with('/') {
+            let problem = "has no name in UTF-8 that the stored file could get";
+            let advice = || format!("{:?} {problem}: write a name after {remote}", self.local);
+            let name = own_name(&self.local).with_context(advice)?;
+            remote += name;
         }
-        let (bucket, _) = split_name(&path)?;
+        let ((bucket, _), path) = (split_name(&remote)?, bare_name(&remote).to_owned());
         let unreadable = || format!("cannot read {}", self.local.display());
         let source = Source::open(&self.local, self.part_size).await;
         let mut source = source.with_context(unreadable)?;

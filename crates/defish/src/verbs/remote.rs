@@ -246,9 +246,11 @@ fn date(now: SystemTime) -> String {
     iso_date(now)[..seconds].replace(['-', ':'], "") + "Z"
 }
 
-/// `BUCKET/NAME` without the `/` or `s3://` that people write before it.
+/// `BUCKET/NAME` without the `/` or `s3://` that people write before it. `s3:///NAME` keeps its slash: it has no bucket, and a folder
+/// must not be taken for one.
 pub fn bare_name(remote: &str) -> &str {
-    remote.trim_start_matches("s3://").trim_start_matches('/')
+    let after_scheme = remote.strip_prefix("s3://");
+    after_scheme.unwrap_or(remote.trim_start_matches('/'))
 }
 
 /// The bucket and the name in `BUCKET/NAME`.
