@@ -12,6 +12,7 @@ use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
+use super::conditions::is_condition_or_source;
 use super::headers::{begins_with, parse_date};
 use super::request::Request;
 use crate::node::Node;
@@ -142,17 +143,13 @@ pub fn check_headers_signed(request: &Request) -> S3Result<()> {
     Ok(())
 }
 
-/// The beginnings of the headers that decide which bytes a request reads or writes.
-const DECIDING: [&str; 5] = [
-    "range",
-    "if-",
-    "x-amz-if-",
-    "x-amz-copy-source",
-    "x-amz-metadata-directive",
-];
+/// Whether the header `name` decides which bytes a request reads or writes.
+fn is_deciding(name: &str) -> bool {
+    is_condition_or_source(name) || ["range", "x-amz-metadata-directive"].contains(&name)
+}
 
 /// Refuses what the library does not notice when it verifies a signature: a parameter or a content type that is there twice, headers
-/// that are no text, and [`DECIDING`] headers in another spelling. Whoever has a presigned address or a form could send them.
+/// that are no text, and [deciding](is_deciding) headers in another spelling. Whoever has a presigned address or a form could send them.
 pub fn check_unambiguous(request: &Request) -> S3Result<()> {
     let (headers, params) = (&request.http.headers, &request.params);
     let names = BTreeSet::from_iter(params.iter().map(|it| &it.0));
@@ -166,7 +163,7 @@ pub fn check_unambiguous(request: &Request) -> S3Result<()> {
         };
         // The library joins repeated headers with a comma, and trims all spaces of Unicode. This program does neither.
         let is_rare_space = |it: char| it.is_whitespace() && !it.is_ascii();
-        if DECIDING.iter().any(|it| name.as_str().starts_with(it))
+        if is_deciding(name.as_str())
             && (headers.get_all(name).iter().count() > 1 || text.contains(is_rare_space))
         {
             let sentence = format!("{name} is there twice, or has a space that is not ASCII");

@@ -16,6 +16,12 @@ const CONDITION_FAILED: &str =
 pub const DELETE_IF_DATE: &str = "x-amz-if-match-last-modified-time";
 pub const DELETE_IF_SIZE: &str = "x-amz-if-match-size";
 
+/// Whether the header `name` is a condition, or says something about the source of a copy.
+pub fn is_condition_or_source(name: &str) -> bool {
+    let prefixes = ["if-", "x-amz-if-", "x-amz-copy-source"];
+    prefixes.iter().any(|it| name.starts_with(it))
+}
+
 /// The headers in which a request has its conditions on one file.
 pub struct Conditions<'a> {
     if_match: Option<&'a str>,

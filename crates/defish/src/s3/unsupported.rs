@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, Method};
 use s3s::{S3Result, s3_error};
 
 use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
-use super::conditions::{DELETE_IF_DATE, DELETE_IF_SIZE, bare_etag};
+use super::conditions::{DELETE_IF_DATE, DELETE_IF_SIZE, bare_etag, is_condition_or_source};
 use super::headers::{STORED_HEADERS, parse_date};
 use super::request::Request;
 
@@ -28,9 +28,6 @@ const UNREADABLE: &str = "abac analytics annotation intelligent-tiering inventor
 
 /// The parameters that any change may have, besides headers: those of a presigned address of version 2.
 const OF_SIGNATURES: &str = "AWSAccessKeyId Expires Signature";
-
-/// The prefixes of the headers that name a condition or the source of a copy.
-const NEVER_EMPTY: [&str; 3] = ["if-", "x-amz-if-", "x-amz-copy-source"];
 
 /// Checks the parameters and the headers of a request.
 ///
@@ -71,10 +68,11 @@ pub fn check_request(request: &Request) -> S3Result<()> {
         let sentence = "a PUT must bring the whole file, and this Content-Range names a part of it. Nothing was changed";
         return Err(s3_error!(InvalidRequest, "{sentence}"));
     }
-    if !method.is_safe() {
-        refuse_unusable_headers(request)?;
-        refuse_unused_copy_headers(request)?;
-        refuse_unused_conditions(request)?;
+    for (name, value) in &request.http.headers {
+        if !method.is_safe() && is_condition_or_source(name.as_str()) {
+            let text = String::from_utf8_lossy(value.as_bytes());
+            check_header_of_change(request, name.as_str(), &text)?;
+        }
     }
     check_headers(&request.http.headers)
 }
@@ -86,8 +84,7 @@ fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
     let is_stored = STORED_HEADERS.contains(&name.strip_prefix("response-").unwrap_or(name));
-    let mut deciding = NEVER_EMPTY.iter().chain(&HEADER_PREFIXES);
-    if deciding.any(|it| name.starts_with(it)) {
+    if is_condition_or_source(name) || HEADER_PREFIXES.iter().any(|it| name.starts_with(it)) {
         request.header(name) == Some(value)
     } else if name.starts_with("x-amz-") || name == "content-md5" {
         request.has("X-Amz-Signature") || request.http.headers.contains_key(name)
@@ -103,33 +100,39 @@ fn is_whole_file(range: &str) -> bool {
 }
 
 /// Refuses a change that would be made without the condition, or without the source, that its client has in mind.
-fn refuse_unusable_headers(request: &Request) -> S3Result<()> {
+fn check_header_of_change(request: &Request, name: &str, text: &str) -> S3Result<()> {
+    let (has_source, is_upload) = (
+        request.header("x-amz-copy-source").is_some(),
+        request.has("uploadId"),
+    );
+    let deletes_file =
+        request.http.method == Method::DELETE && !request.key.is_empty() && !is_upload;
+    // `If-Modified-Since` counts only for reads.
+    let is_date = name.ends_with("-since") && name != "if-modified-since" || name == DELETE_IF_DATE;
+    let is_source_range = name == "x-amz-copy-source-range";
+    let needs_source = is_source_range || name.starts_with("x-amz-copy-source-if-");
     // A header is empty when a script has not set its variable. A copy without a source would write an empty file.
-    for (name, value) in &request.http.headers {
-        if !NEVER_EMPTY.iter().any(|it| name.as_str().starts_with(it)) {
-            continue;
-        }
-        let name = name.as_str();
-        // `If-Modified-Since` counts only for reads.
-        let is_date =
-            name.ends_with("-since") && name != "if-modified-since" || name == DELETE_IF_DATE;
-        let problem = match String::from_utf8_lossy(value.as_bytes()) {
-            text if bare_etag(&text).is_empty() => "is empty",
-            // Some shells keep the apostrophes of `'*'`. No file has that ETag, so every caller would get a lock.
-            text if name.ends_with("-match") && has_quoted_star(&text) => {
-                "has other characters beside its *, perhaps quotes of a shell"
-            }
-            text if is_date && parse_date(&text).is_none() => {
-                "is no date like Mon, 04 Jan 2027 05:00:00 GMT"
-            }
-            _ => continue,
-        };
-        return Err(s3_error!(
-            InvalidArgument,
-            "{name} {problem}, and nothing was changed"
-        ));
-    }
-    Ok(())
+    let problem = if bare_etag(text).is_empty() {
+        "is empty"
+    } else if name.ends_with("-match") && has_quoted_star(text) {
+        // Some shells keep the apostrophes of `'*'`. No file has that ETag, so every caller would get a lock.
+        "has other characters beside its *, perhaps quotes of a shell"
+    } else if is_date && parse_date(text).is_none() {
+        "is no date like Mon, 04 Jan 2027 05:00:00 GMT"
+    } else if needs_source && !has_source {
+        "needs x-amz-copy-source"
+    } else if is_source_range && !is_upload {
+        "needs an upload in parts"
+    } else if name.starts_with("x-amz-if-")
+        && !(deletes_file && [DELETE_IF_DATE, DELETE_IF_SIZE].contains(&name))
+    {
+        let sentence = format!("this request cannot have {name}, and nothing was changed");
+        return Err(s3_error!(NotImplemented, "{sentence}"));
+    } else {
+        return Ok(());
+    };
+    let sentence = format!("{name} {problem}, and nothing was changed");
+    Err(s3_error!(InvalidArgument, "{sentence}"))
 }
 
 fn has_quoted_star(etags: &str) -> bool {
@@ -137,46 +140,11 @@ fn has_quoted_star(etags: &str) -> bool {
     etags.any(|it| it.contains('*') && it != "*")
 }
 
-/// Refuses a range or a condition for the source of a copy that would not count. The request would write other bytes than were meant.
-fn refuse_unused_copy_headers(request: &Request) -> S3Result<()> {
-    let has_source = request.header("x-amz-copy-source").is_some();
-    for name in request.http.headers.keys().map(|it| it.as_str()) {
-        let lacks = match name.strip_prefix("x-amz-copy-source-") {
-            Some(it) if !has_source && (it == "range" || it.starts_with("if-")) => {
-                "x-amz-copy-source"
-            }
-            Some("range") if !request.has("uploadId") => "an upload in parts",
-            _ => continue,
-        };
-        return Err(s3_error!(
-            InvalidArgument,
-            "{name} needs {lacks}. Nothing was changed"
-        ));
-    }
-    Ok(())
-}
-
-/// Refuses a change that has one of Amazon's own conditions, unless it is evaluated.
-fn refuse_unused_conditions(request: &Request) -> S3Result<()> {
-    let deletes_file = request.http.method == Method::DELETE
-        && !request.key.is_empty()
-        && !request.has("uploadId");
-    for name in request.http.headers.keys().map(|it| it.as_str()) {
-        if name.starts_with("x-amz-if-")
-            && !(deletes_file && [DELETE_IF_DATE, DELETE_IF_SIZE].contains(&name))
-        {
-            let sentence = format!("this request cannot have {name}, and nothing was changed");
-            return Err(s3_error!(NotImplemented, "{sentence}"));
-        }
-    }
-    Ok(())
-}
-
-/// Whether the name of a header, or of a form's field, is that of a condition or of an unknown checksum. A form cannot have these.
+/// Whether the name of a header, or of a form's field, is that of a condition, a source or an unknown checksum. A form cannot have these.
 pub fn is_refused_in_form(name: &str) -> bool {
     let is_known = |kind| CHECKSUM_NAMES.contains(&kind) || ["algorithm", "type"].contains(&kind);
     let checksum = name.strip_prefix(CHECKSUM_PREFIX);
-    name.starts_with("if-") || name.starts_with("x-amz-if-") || !checksum.is_none_or(is_known)
+    is_condition_or_source(name) || !checksum.is_none_or(is_known)
 }
 
 /// Checks the headers of a request, or the fields of a form.
