@@ -170,6 +170,8 @@ def chunks():
         S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
         assert status_of(urllib.request.Request(request.url, data, dict(request.headers), method="PUT")) == status, len(data)
     assert body(other.get_object(Bucket="one", Key="chunk")) == large
+    # The checksum is announced, but a body without chunks cannot have it.
+    assert send("PUT", "/one/chunk", {"x-amz-trailer": "x-amz-checksum-crc32"}, b"unchecked") == 400
     # A proxy has dropped the length. Then only a signed hash shows that the body is whole.
     signed = AWSRequest("PUT", sys.argv[1] + "/one/chunk", data=large[:MIB])
     S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
@@ -366,6 +368,8 @@ def uploads():
     assert begun["ChecksumType"] == "FULL_OBJECT"
     one.abort_multipart_upload(Bucket="one", Key="half", UploadId=begun["UploadId"])
     assert send("POST", "/one/half?uploads=", {"x-amz-checksum-type": "FULL-OBJECT"}) == 501
+    for kind in ("SHA1", "SHA256"):
+        refused("InvalidRequest", one.create_multipart_upload, Bucket="one", Key="half", ChecksumAlgorithm=kind, ChecksumType="FULL_OBJECT")
     begun = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
     whole["UploadId"] = upload["UploadId"] = begun["UploadId"]
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
@@ -582,13 +586,14 @@ def forms():
         assert post_form(name, changed={"policy": policy, "signature": sign(policy)}) == status, conditions
     assert post_form("forms/cat", changed={"signature": None, "x-amz-signature": None}) == 400
     # The S3 library drops these fields, and all that follows the first file.
-    for field in ("If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha512"):
+    for field in ("If-None-Match", "If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha512"):
         assert post_form("forms/cat", **{field: "5"}) == 501, field
+        assert post_form("forms/cat", file_name=field, changed={field: None, "${filename}": "5"}, **{field: "5"}) == 501, field
     assert post_form("forms/cat", headers={"x-amz-if-match-size": "5"}) == 501
-    renamed = {"If-None-Match": None, "${filename}": "*"}
-    assert post_form("form", file_name="If-None-Match", changed=renamed, **{"If-None-Match": "*"}) == 501
-    for field, status in [('"file"; filename="dog"', 400), ('"file"; filename=""', 204), ('"submit"', 204)]:
-        assert post_form("form", f"meow\r\n--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n") == status, field
+    chosen, empty = '"file"; filename="dog"', '"file"; filename=""'
+    for fields, status in [([chosen], 400), ([empty, chosen], 400), ([empty, empty, '"submit"'], 204)]:
+        more = "".join(f"\r\n--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n" for field in fields)
+        assert post_form("form", "meow" + more) == status, fields
     assert one.list_objects_v2(Bucket="one", Prefix="forms/")["KeyCount"] == 0
 
 

@@ -15,6 +15,9 @@ use crate::hex;
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.
 pub const CHECKSUM_TYPE: &str = "x-amz-checksum-type";
 
+/// The header that names the checksum which comes after the body.
+const TRAILER: &str = "x-amz-trailer";
+
 /// The header of a checksum in base64 that has its name in front: `crc32=AAAAAA==`.
 pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
     let (name, sum) = checksum.split_once('=')?;
@@ -35,9 +38,7 @@ impl Checks {
     /// Prepares to check the body of a request. Its client may promise checksums: in headers, or in a trailer after the body, which
     /// the header `x-amz-trailer` announces. MD5 is always computed, for the ETag.
     pub fn new(headers: HeaderMap, trailers: Option<TrailingHeaders>) -> Checks {
-        let announced = headers
-            .get("x-amz-trailer")
-            .map_or(&b""[..], |it| it.as_bytes());
+        let announced = headers.get(TRAILER).map_or(&b""[..], |it| it.as_bytes());
         let is_promised = |name: &&str| {
             let header = format!("{CHECKSUM_PREFIX}{name}");
             headers.contains_key(&header) || announced.eq_ignore_ascii_case(header.as_bytes())
@@ -81,7 +82,7 @@ impl Checks {
     /// if none was computed.
     ///
     /// # Errors
-    /// A checksum does not match, or `Content-MD5` is malformed.
+    /// A checksum does not match or is missing, or `Content-MD5` is malformed.
     pub fn finish(self) -> S3Result<(String, String)> {
         let md5 = self.md5.finalize();
         check_md5(&self.headers, &md5)?;
@@ -90,9 +91,14 @@ impl Checks {
             let find = |it: &HeaderMap| it.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
             // The client's value is in a header, or else in a trailer.
             let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
-            // A server-side copy has no value to compare, and no trailers. If there are trailers, they must have the value.
-            if expected.map_or(trailers.is_some(), |it| it != sum.text()) {
-                return Err(checksum_mismatch());
+            match expected {
+                Some(expected) if expected != sum.text() => return Err(checksum_mismatch()),
+                None if self.headers.contains_key(TRAILER) => {
+                    let sentence = "announces a checksum after the last chunk (aws-chunked), and none came. Nothing was changed";
+                    return Err(s3_error!(BadDigest, "{TRAILER} {sentence}"));
+                }
+                // A server-side copy has no value to compare.
+                _ => {}
             }
             stored.get_or_insert(format!("{name}={}", sum.text()));
         }

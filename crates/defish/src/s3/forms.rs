@@ -1,5 +1,6 @@
 //! Uploads from the forms of browsers.
 
+use std::iter::successors;
 use std::sync::{Arc, OnceLock};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
@@ -39,6 +40,14 @@ fn find_file(form: &[u8]) -> Option<usize> {
 pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
     // The library allows one empty line before the first boundary.
     let (fields, file) = split_at_file(form.strip_prefix(b"\r\n").unwrap_or(&form));
+    let (boundary, _) = fields.split_once("\r\n").ok_or_else(|| {
+        let sentence =
+            "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
+        s3_error!(MalformedPOSTRequest, "{sentence}")
+    })?;
+    // This comes before the checks, because it can also change the names of fields.
+    let name = file_name(file).unwrap_or(FILE_NAME);
+    let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
     let names = fields.to_ascii_lowercase();
     // The library would only say that strangers may not upload.
     if names.contains("; name=\"policy\"") && !names.contains("signature\"") {
@@ -46,11 +55,6 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
             "the form has a policy, but no signature before its file. Nothing was stored";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
-    let (boundary, _) = fields.split_once("\r\n").ok_or_else(|| {
-        let sentence =
-            "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
-        s3_error!(MalformedPOSTRequest, "{sentence}")
-    })?;
     // The library would drop these fields, and a second file, without an error.
     let field_names = names.split("; name=\"").skip(1);
     refuse_names(field_names.filter_map(|it| it.split('"').next()))?;
@@ -60,13 +64,11 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
     }
     // Add the field `bucket`. A policy must name every field, so it must then name the bucket, as in S3.
     let head = format!("{boundary}\r\nContent-Disposition: form-data; name=\"bucket\"\r\n\r\n");
-    let name = file_name(file).unwrap_or(FILE_NAME);
-    let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
     let fields = format!("{head}{bucket}\r\n{fields}");
     Ok([fields.as_bytes(), file].concat().into())
 }
 
-/// Refuses a form if one of these fields or headers is a condition, or a checksum of an unknown kind.
+/// Refuses a form if one of these fields or headers is a condition, the source of a copy, or a checksum of an unknown kind.
 fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
     match names.find(|it| is_refused_in_form(it)) {
         Some(name) => Err(s3_error!(
@@ -77,13 +79,14 @@ fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
     }
 }
 
-/// Whether another field named `file` follows the first. `file` is the second half of [`split_at_file`].
+/// Whether a later field named `file` has a file, too. `file` is the second half of [`split_at_file`].
 fn has_second_file(file: &[u8], boundary: &str) -> bool {
     let end = format!("\r\n{boundary}\r\n");
     let end = file.windows(end.len()).position(|it| it == end.as_bytes());
     let after_first = &file[end.unwrap_or(file.len())..];
+    let from_each = successors(Some(after_first), |rest| rest.get(find_file(rest)?..));
     // A browser also sends an input for which no file was chosen.
-    find_file(after_first).is_some_and(|at| !after_first[at..].starts_with(b"; filename=\"\""))
+    (from_each.skip(1)).any(|it| !it.starts_with(b"; filename=\"\""))
 }
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
@@ -160,7 +163,7 @@ impl S3 for Node {
                 "the file of the form has no usable name for ${filename}. Nothing was stored";
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
-        // An uploader can hide a field from `prepare`, for example by naming it `${filename}`.
+        // `prepare` looks only for the spelling that browsers use. These are the fields as the library has read them.
         let has_condition = form.if_match.or(form.if_none_match).is_some();
         let has_lock =
             form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();

@@ -34,6 +34,11 @@ impl Node {
         // Amazon's library for C writes the type in small letters.
         let checksum_type = request.header(CHECKSUM_TYPE).or(default_type);
         let checksum_type = checksum_type.map(|it| it.to_uppercase());
+        let is_sha = algorithm.is_some_and(|it| it.to_uppercase().starts_with("SHA"));
+        if is_sha && checksum_type.as_deref() == Some("FULL_OBJECT") {
+            let sentence = "FULL_OBJECT needs a CRC, because only those can be joined from parts. No upload has begun";
+            return Err(s3_error!(InvalidRequest, "{sentence}"));
+        }
         // The library minio-go names its condition only here, so it is kept until the upload is completed.
         let condition = self.write_condition(request).await?.encode_to_vec();
         if condition.len() > INLINE_BYTES {
