@@ -126,6 +126,7 @@ def test_files(cluster, page):
         stored_files_run_no_script,
         pictures_show_and_sound_plays,
         a_wrong_clock_is_explained,
+        an_upload_that_stands_still_is_given_up,
         a_reader_of_one_bucket_cannot_write_or_look_elsewhere,
         the_error_of_a_proxy_leaves_the_outcome_open,
         a_node_that_hangs_is_not_shown_as_healthy,
@@ -345,6 +346,19 @@ def a_wrong_clock_is_explained(visitor, page):
         page.reload()
         visitor.reads("Your clock and that of the node differ")
     page.clock.set_system_time(time.time())
+
+
+def an_upload_that_stands_still_is_given_up(visitor, page):
+    page.reload()
+    visitor.open("photos/")
+    page.route("**/photos/stalled?*", lambda route: None if route.request.method == "PUT" else route.continue_())
+    with page.expect_request(lambda request: request.method == "PUT"):
+        page.evaluate(DROP, ["stalled", "x" * 1_000_000, ""])
+    page.clock.fast_forward("01:31")
+    expect(page.locator("#sent p").first).to_contain_text("stalled: The node does not answer")
+    page.unroute_all()
+    page.clock.set_system_time(time.time())
+    visitor.drop("stalled", "again")
 
 
 def a_reader_of_one_bucket_cannot_write_or_look_elsewhere(visitor, page):

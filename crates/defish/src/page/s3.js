@@ -66,6 +66,14 @@ export async function send(method, path, params, { headers = {}, file, onprogres
   for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
   request.timeout = (patience + (file?.size ?? 0) / 10_000) * 1000;
   request.upload.onprogress = onprogress;
+  // For a large file that time is days. So give up earlier if no bytes move.
+  let silence;
+  for (const event of ["loadstart", "progress", "loadend"]) {
+    request.upload.addEventListener(event, () => {
+      clearTimeout(silence);
+      if (event !== "loadend") silence = setTimeout(() => request.abort(), patience * 1000);
+    });
+  }
   request.send(file);
   await new Promise((resolve) => (request.onloadend = resolve));
   if (request.status < 200 || request.status >= 300) throw new Error(explain(request));
