@@ -337,14 +337,21 @@ fn copy_store(from: &Path, to: &Path) {
     tests::copy(&from.join("files"), to);
 }
 
-#[test]
-fn stores_that_are_restored_beside_their_old_cluster_keep_their_ids() {
-    let (old, mut new) = (Files::started(2), Files::new(2));
+/// A running cluster, and one that is not started, whose first node has a snapshot of the running one.
+fn old_and_restored(nodes: usize) -> (Files, Files) {
+    let (old, mut new) = (Files::started(nodes), Files::new(nodes));
     let (saved, data) = (old.file("saved"), new.cluster.data(1));
     old.cluster.says(&["snapshot", "save", &saved]);
     let data = data.to_str().unwrap();
     new.cluster
         .says(&["snapshot", "restore", &saved, "--data", data]);
+    new.key = old.key.clone();
+    (old, new)
+}
+
+#[test]
+fn stores_that_are_restored_beside_their_old_cluster_keep_their_ids() {
+    let (old, mut new) = old_and_restored(2);
     // The first one finds a state of another cluster, and the second one a record from before the restore.
     for node in [1, 2] {
         copy_store(&old.cluster.data(node), &new.cluster.data(node));
@@ -360,18 +367,8 @@ fn stores_that_are_restored_beside_their_old_cluster_keep_their_ids() {
 
 #[test]
 fn a_restored_cluster_does_not_count_on_stores_that_serve_the_old_one() {
-    let (old, mut new) = (Files::started(2), Files::new(2));
-    let (saved, here, data) = (old.file("saved"), old.file("here"), new.cluster.data(1));
-    old.cluster.says(&["snapshot", "save", &saved]);
-    let restore = [
-        "snapshot",
-        "restore",
-        &saved,
-        "--data",
-        data.to_str().unwrap(),
-    ];
-    new.cluster.says(&restore);
-    new.key = old.key.clone();
+    let (old, mut new) = old_and_restored(2);
+    let here = old.file("here");
     for node in [1, 2] {
         new.cluster.start(node);
         new.await_stores(node, 2 + node);
@@ -388,12 +385,8 @@ fn a_restored_cluster_does_not_count_on_stores_that_serve_the_old_one() {
 
 #[test]
 fn reports_in_a_snapshot_do_not_count_while_no_store_has_started_after_the_restore() {
-    let (old, mut new) = (Files::started(1), Files::new(1));
-    let (saved, data) = (old.file("saved"), new.cluster.data(1));
-    old.cluster.says(&["snapshot", "save", &saved]);
-    let into = data.to_str().unwrap();
-    new.cluster
-        .says(&["snapshot", "restore", &saved, "--data", into]);
+    let (_old, mut new) = old_and_restored(1);
+    let data = new.cluster.data(1);
     // The store waits for this pipe, as it would for a slow disk.
     std::fs::create_dir(data.join("files")).unwrap();
     let pipe = Command::new("mkfifo").arg(data.join("files/mark")).status();
@@ -564,7 +557,11 @@ fn a_leave_does_not_succeed_while_the_disk_may_be_needed() {
     await_status(&files, "files/aside", false);
     files.says(1, &["leave", "n3"]);
     await_status(&files, "it can be stopped", true);
-    files.says(1, &["leave", "n3", "--undo"]);
+    let status = files.says(1, &["status", "--json"]);
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    let mut rows = status["stores"].as_array().unwrap().iter();
+    let id = &rows.find(|it| it["node"] == "n3").unwrap()["store"];
+    files.says(1, &["leave", &id.to_string(), "--undo"]);
 
     // The node starts before its disk is mounted. That disk has the last good copy.
     std::fs::write(&here, [7; 5000]).unwrap();

@@ -174,9 +174,10 @@ fn obstacles(health: &Health) -> impl Iterator<Item = String> {
     }))
 }
 
-/// The one store that is called so: by the name of its node, or by its id.
+/// The one store that is called so: by the name of its node, or by its id, which is decimal in `defish status --json`.
 fn find_store<'a>(stores: &'a [StoreHealth], name: &str) -> Result<&'a StoreHealth> {
-    let is_meant = |it: &&StoreHealth| it.node == name || format!("{:016x}", it.store) == name;
+    let has_id = |id: u64| format!("{id:016x}") == name || name.parse() == Ok(id);
+    let is_meant = |it: &&StoreHealth| it.node == name || has_id(it.store);
     let count = match Vec::from_iter(stores.iter().filter(is_meant))[..] {
         [only] => return Ok(only),
         ref meant => meant.len(),
