@@ -28,10 +28,7 @@ const SAME_IDS_MAX: usize = 100;
 /// The disks may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
 /// kept because the newest may be an upload that never finished.
 pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
-    // If the user forgets the last argument, `out` is one of the disks.
-    let refusal = "belongs to a node, and nothing was written: name a folder for the files last";
-    let is_store = store_in(out).is_ok_and(|it| it.join("mark").is_file());
-    anyhow::ensure!(!is_store, "{} {refusal}", out.display());
+    check_out(out)?;
     let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
     // The newest versions come first, or an old version of `log` could take the name of the file `log.7`.
@@ -78,6 +75,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
 pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result<()> {
     let refusal = "name one disk, and a folder that does not exist yet. Nothing was written. Keep the folders that you have saved before";
     anyhow::ensure!(disks.len() == 1 && !out.exists(), refusal);
+    check_out(out)?;
     let store = store_in(&disks[0])?;
     for folder in ["parts", "aside"].map(|it| out.join(it)) {
         let made = fs::create_dir_all(&folder);
@@ -121,6 +119,24 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
     ));
     let advice = "not all copies were saved: do not delete the files. Remove the cause, and save them to a new folder. If it is a bad sector, copy that file with `ddrescue`";
     anyhow::ensure!(failed + unreadable == 0, advice);
+    Ok(())
+}
+
+/// Refuses a place for the result that is a file, a disk, or inside the folder `aside` of a disk.
+fn check_out(out: &Path) -> Result<()> {
+    // If the user forgets the last argument, `out` is one of the disks.
+    let is_store = store_in(out).is_ok_and(|it| it.join("mark").is_file());
+    // The user empties that folder after the rescue.
+    let is_aside = |it: &Path| it.ends_with("aside") && it.with_file_name("mark").is_file();
+    let absolute = std::path::absolute(out)?;
+    let existing = absolute.ancestors().find_map(|it| it.canonicalize().ok());
+    let is_of_node = is_store || existing.is_some_and(|it| it.ancestors().any(is_aside));
+    let (name, advice) = (
+        out.display(),
+        "nothing was written: name a folder for the files last",
+    );
+    anyhow::ensure!(!is_of_node, "{name} belongs to a node, and {advice}");
+    anyhow::ensure!(!out.is_file(), "{name} is a file, and {advice}");
     Ok(())
 }
 
@@ -339,6 +355,28 @@ mod tests {
         assert_eq!(out.names_in("b"), ["cat", "cat.1"]);
         let rescued = [out.read("b/cat"), out.read("b/cat.1")];
         assert!(texts.iter().all(|it| rescued.contains(it)));
+    }
+
+    #[test]
+    fn nothing_is_rescued_into_the_folder_that_is_emptied_next() {
+        let (disk, other) = (Folder::new(), Folder::new());
+        disk.store("aside/1", "cat", "meow", Label::default());
+        fs::write(disk.path("mark"), "1 c1").unwrap();
+        std::os::unix::fs::symlink(disk.path("aside"), other.path("link")).unwrap();
+        let disks = [disk.path("")];
+        for out in [disk.path("aside/new/out"), other.path("link/out")] {
+            for refused in [run(&disks, &out), save_copies(&disks, &out, &["b/".into()])] {
+                assert!(
+                    refused
+                        .unwrap_err()
+                        .to_string()
+                        .contains("belongs to a node")
+                );
+            }
+        }
+        let refused = run(&disks, &disk.path("mark")).unwrap_err();
+        assert!(refused.to_string().contains("is a file"), "{refused}");
+        run(&disks, &other.path("aside/out")).unwrap();
     }
 
     #[test]
