@@ -94,23 +94,15 @@ impl Label {
         self.size == size && self.sums == sums
     }
 
-    /// Reads what [`Label::ending`] has written.
-    pub fn read(ending: &[u8]) -> Option<Label> {
-        Label::at_end_of(ending).and_then(|(label, begin)| (begin == 0).then_some(label))
-    }
-
-    /// Reads the label at the end of `bytes`, and says where it begins. `None`: there is no whole one.
-    fn at_end_of(bytes: &[u8]) -> Option<(Label, usize)> {
+    /// Reads what [`Label::ending`] has written. `None`: these bytes are not exactly one whole label.
+    pub fn read(bytes: &[u8]) -> Option<Label> {
         let (bytes, ending) = bytes.split_last_chunk::<8>()?;
         let (bytes, sum) = bytes.split_last_chunk::<4>()?;
-        let (bytes, length) = bytes.split_last_chunk::<4>()?;
-        let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-        let begin = bytes.len().checked_sub(length)?;
-        let label = &bytes[begin..];
-        if ending != ENDING || crc32c::crc32c(label) != u32::from_le_bytes(*sum) {
-            return None;
-        }
-        Some((Label::decode(label).ok()?, begin))
+        let (label, length) = bytes.split_last_chunk::<4>()?;
+        let is_whole = ending == ENDING
+            && label.len() == u32::from_le_bytes(*length) as usize
+            && crc32c::crc32c(label) == u32::from_le_bytes(*sum);
+        is_whole.then(|| Label::decode(label).ok())?
     }
 }
 
@@ -130,11 +122,7 @@ pub fn label_of(path: &Path) -> io::Result<Label> {
     let (_, tail) = read_end(TAIL_BYTES)?;
     let label_bytes = tail.first_chunk().map_or(0, |it| u32::from_le_bytes(*it));
     let (from, end) = read_end(TAIL_BYTES.saturating_add(label_bytes as usize))?;
-    match Label::at_end_of(&end) {
-        Some((label, begin)) if from + begin as u64 == label.size => Ok(label),
-        _ => Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "the end of the copy is damaged or cut off",
-        )),
-    }
+    let label = Label::read(&end).filter(|it| it.size == from);
+    let damaged = "the end of the copy is damaged or cut off";
+    label.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, damaged))
 }

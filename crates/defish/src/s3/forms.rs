@@ -1,10 +1,10 @@
 //! Uploads from the forms of browsers.
 
 use std::iter::successors;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
-use axum::response::IntoResponse as _;
+use axum::response::{IntoResponse as _, Response as Answer};
 use bytes::Bytes;
 use defish_core::{limits::KEY_BYTES, model::Role};
 use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
@@ -15,7 +15,7 @@ use super::request::{Response, location};
 use super::unsupported::{check_headers, is_refused_in_form};
 use super::xml::{DECLARATION, Xml};
 use super::{checks::Checks, storing::Put};
-use crate::node::Node;
+use crate::{locked, node::Node};
 
 /// In the fields of a form, this stands for the name that the file has in the browser.
 const FILE_NAME: &str = "${filename}";
@@ -108,40 +108,27 @@ fn file_name(file: &[u8]) -> Option<&str> {
     name.filter(|it| (1..=KEY_BYTES).contains(&it.len()))
 }
 
-/// An extension of the request, in which `post_object` reports the file that it has stored.
-pub type FormOutcome = Arc<OnceLock<StoredForm>>;
+/// An extension of the request, in which `post_object` leaves its answer when it has stored the file.
+pub type FormOutcome = Arc<Mutex<Option<Answer>>>;
 
-/// What the answer to a form says about its file.
-pub struct StoredForm {
-    location: String,
-    bucket: String,
-    key: String,
-    /// With its quotes.
-    etag: String,
-    /// The field `success_action_status`.
-    wanted_status: Option<i32>,
-}
-
-impl StoredForm {
-    /// The answer to a form that redirects nowhere.
-    pub fn answer(&self) -> axum::response::Response {
-        let headers = [("location", &*self.location), ("etag", &*self.etag)];
-        match self.wanted_status {
-            Some(200) => (StatusCode::OK, headers).into_response(),
-            Some(201) => {
-                // S3 gives this answer no namespace.
-                let mut xml = Xml(DECLARATION.to_owned());
-                xml.group("PostResponse", |xml| {
-                    xml.add("Location", &self.location);
-                    xml.add("Bucket", &self.bucket);
-                    xml.add_key(&self.key);
-                    xml.add("ETag", &self.etag);
-                });
-                let kind = [("content-type", "application/xml")];
-                (StatusCode::CREATED, headers, kind, xml.0).into_response()
-            }
-            _ => (StatusCode::NO_CONTENT, headers).into_response(),
+/// The answer to a form that redirects nowhere. `etag` has its quotes, and `wanted` is the field `success_action_status`.
+fn answer(location: &str, bucket: &str, key: &str, etag: &str, wanted: Option<i32>) -> Answer {
+    let headers = [("location", location), ("etag", etag)];
+    match wanted {
+        Some(200) => (StatusCode::OK, headers).into_response(),
+        Some(201) => {
+            // S3 gives this answer no namespace.
+            let mut xml = Xml(DECLARATION.to_owned());
+            xml.group("PostResponse", |xml| {
+                xml.add("Location", location);
+                xml.add("Bucket", bucket);
+                xml.add_key(key);
+                xml.add("ETag", etag);
+            });
+            let kind = [("content-type", "application/xml")];
+            (StatusCode::CREATED, headers, kind, xml.0).into_response()
         }
+        _ => (StatusCode::NO_CONTENT, headers).into_response(),
     }
 }
 
@@ -211,13 +198,8 @@ impl S3 for Node {
         // The library writes this into a redirect, and adds no quotes.
         response.output.e_tag = Some(ETag::Strong(etag.clone()));
         if let Some(outcome) = request.extensions.get::<FormOutcome>() {
-            let _ = outcome.set(StoredForm {
-                location,
-                bucket: form.bucket,
-                key: form.key,
-                etag,
-                wanted_status: form.success_action_status,
-            });
+            let wanted = form.success_action_status;
+            *locked(outcome) = Some(answer(&location, &form.bucket, &form.key, &etag, wanted));
         }
         Ok(response)
     }

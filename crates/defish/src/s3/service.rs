@@ -22,7 +22,7 @@ use super::request::{BUFFER_TURNS, split_path, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{access::check_age, chunks::cut_chunks, storing::body_broke_off};
 use super::{forms, presigned::restore_signed_headers};
-use crate::{node::Node, page};
+use crate::{locked, node::Node, page};
 
 /// The largest file in the form of a browser, or in a request without a length. See [`read_whole`].
 const BUFFERED_BYTES_MAX: u64 = 8 << 20;
@@ -127,8 +127,8 @@ impl Service {
         let response = self.call_library(request).await;
         // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
         // error about an empty or invalid redirect, which S3 ignores.
-        match outcome.get() {
-            Some(stored) if !response.status().is_redirection() => Ok(stored.answer()),
+        match locked(&outcome).take() {
+            Some(stored) if !response.status().is_redirection() => Ok(stored),
             _ => Ok(response),
         }
     }
