@@ -75,6 +75,9 @@ pub const SYNC_AFTER: Duration = Duration::from_secs(2);
 /// one sync serves more batches.
 pub const SYNC_REST: u32 = 8;
 
+/// The longest such wait. A sync also takes long if it waits for a restore, or if the machine was suspended.
+pub(crate) const SYNC_REST_MAX: Duration = Duration::from_secs(60);
+
 /// A sync begins at once after so many unsynced entries. After twice as many, batches wait for the sync under way.
 pub const SYNC_AFTER_ENTRIES: u64 = 65_536;
 

@@ -27,7 +27,7 @@ use crate::header::Binding;
 use crate::history::History;
 use crate::limits::{
     EXECUTE_WAIT, Limits, MANY_QUERIES, MAX_QUERIES, MAX_QUERY_THREADS, MAX_WAITING_QUERIES,
-    MAX_WATCHES, QUICK_BYTES, SYNC_REST, TURN_WAIT,
+    MAX_WATCHES, QUICK_BYTES, SYNC_REST, SYNC_REST_MAX, TURN_WAIT,
 };
 use crate::panics::{catch_panic, locked};
 use crate::refusal::Refusal;
@@ -195,8 +195,7 @@ impl Service {
             match self.sync().await {
                 Ok(None) => {
                     compact_after = self.tidy().await;
-                    // The slower the disk, the longer the next pause: `SYNC_REST` is a factor.
-                    pause = (began.elapsed() * SYNC_REST).max(self.shared.limits.sync_after);
+                    pause = rest_after_sync(began.elapsed()).max(self.shared.limits.sync_after);
                 }
                 // The disk is full. Try again later.
                 Ok(Some(_no_room)) => tokio::time::sleep(pause).await,
@@ -619,6 +618,11 @@ fn storage_panicked(message: String) -> StorageError {
     StorageError::new(format!("the storage panicked: {message}"))
 }
 
+/// The slower the disk, the longer the pause before the next sync.
+fn rest_after_sync(took: Duration) -> Duration {
+    (took * SYNC_REST).min(SYNC_REST_MAX)
+}
+
 /// Publishes a value, and wakes nobody if it is the same as before.
 fn publish<T: PartialEq + Copy>(channel: &watch::Sender<T>, value: T) {
     channel.send_if_modified(|held| std::mem::replace(held, value) != value);
@@ -738,5 +742,16 @@ pub(crate) fn outcome_fields(outcome: Outcome) -> (proto::OutcomeKind, Bytes) {
         Outcome::Ok(bytes) => (proto::OutcomeKind::Ok, bytes),
         Outcome::Rejected(sentence) => (proto::OutcomeKind::Rejected, sentence.into()),
         Outcome::NotFound(sentence) => (proto::OutcomeKind::NotFound, sentence.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_very_long_sync_does_not_put_the_next_one_off_for_long() {
+        let rests = [1, 600].map(|took| rest_after_sync(Duration::from_secs(took)).as_secs());
+        assert_eq!(rests, [8, 60]);
     }
 }
