@@ -259,7 +259,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Applies one command. Commands come one at a time, in the order of the log, each once.
     fn execute(&mut self, entry: &Entry, command: &[u8]) -> Outcome;
 
-    /// Answers from the state without changing it. Several queries may run at the same time.
+    /// Answers from the state without changing it. Several queries may run at the same time. Commands wait for them, so a
+    /// query that never ends stops this node until somebody kills the process.
     fn query(&self, query: &[u8]) -> Outcome;
 
     /// The log time at which the machine wants to be called next ([`StateMachine::wake`]); `None`: never. It is part of
@@ -299,7 +300,8 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Returns the whole state in the first format. No command runs during this call, so clients wait if it takes
-    /// seconds. A snapshot of more than 4 GiB is refused, and the log then grows: use [`stored`] for such a state.
+    /// seconds. If a command must wait for 10 s, the daemon gives the snapshot up, and soon asks again. A snapshot of more
+    /// than 4 GiB is refused. In both cases the log grows: use [`stored`] for such a state.
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
     }
