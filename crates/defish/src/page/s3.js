@@ -66,7 +66,7 @@ export async function send(method, path, params, { headers = {}, file, onprogres
   for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
   request.timeout = (patience + (file?.size ?? 0) / 10_000) * 1000;
   request.upload.onprogress = onprogress;
-  // For a large file that time is days. So give up earlier if no bytes move.
+  // For a large file, `timeout` is days. So also give up when no bytes were sent for `patience` seconds.
   let silence;
   for (const event of ["loadstart", "progress", "loadend"]) {
     request.upload.addEventListener(event, () => {

@@ -1,6 +1,5 @@
 //! Uploads from the forms of browsers.
 
-use std::iter::successors;
 use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
@@ -45,7 +44,7 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
             "the form needs fields in UTF-8, and then a field named file. Nothing was stored";
         s3_error!(MalformedPOSTRequest, "{sentence}")
     })?;
-    // This comes before the checks, because it can also change the names of fields.
+    // Replace `${filename}` before the checks, because it can also stand in the name of a field.
     let name = file_name(file).unwrap_or(FILE_NAME);
     let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
     let names = fields.to_ascii_lowercase();
@@ -83,10 +82,15 @@ fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
 fn has_second_file(file: &[u8], boundary: &str) -> bool {
     let end = format!("\r\n{boundary}\r\n");
     let end = file.windows(end.len()).position(|it| it == end.as_bytes());
-    let after_first = &file[end.unwrap_or(file.len())..];
-    let from_each = successors(Some(after_first), |rest| rest.get(find_file(rest)?..));
-    // A browser also sends an input for which no file was chosen.
-    (from_each.skip(1)).any(|it| !it.starts_with(b"; filename=\"\""))
+    let mut rest = &file[end.unwrap_or(file.len())..];
+    while let Some(at) = find_file(rest) {
+        rest = &rest[at..];
+        // A browser also sends an input for which no file was chosen.
+        if !rest.starts_with(b"; filename=\"\"") {
+            return true;
+        }
+    }
+    false
 }
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.

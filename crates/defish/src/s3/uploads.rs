@@ -17,7 +17,7 @@ use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
 use super::xml::Xml;
-use crate::{hex, node::Node};
+use crate::{checksum::crc_algorithm, hex, node::Node};
 
 impl Node {
     /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
@@ -34,8 +34,8 @@ impl Node {
         // Amazon's library for C writes the type in small letters.
         let checksum_type = request.header(CHECKSUM_TYPE).or(default_type);
         let checksum_type = checksum_type.map(|it| it.to_uppercase());
-        let is_sha = algorithm.is_some_and(|it| it.to_uppercase().starts_with("SHA"));
-        if is_sha && checksum_type.as_deref() == Some("FULL_OBJECT") {
+        let is_no_crc = algorithm.is_some_and(|it| crc_algorithm(&it.to_lowercase()).is_none());
+        if is_no_crc && checksum_type.as_deref() == Some("FULL_OBJECT") {
             let sentence = "FULL_OBJECT needs a CRC, because only those can be joined from parts. No upload has begun";
             return Err(s3_error!(InvalidRequest, "{sentence}"));
         }

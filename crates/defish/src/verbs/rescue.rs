@@ -28,7 +28,7 @@ const SAME_IDS_MAX: usize = 100;
 /// The disks may have several versions of one name. The newest gets the name, and the older ones get their id as an extension. They are
 /// kept because the newest may be an upload that never finished.
 pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
-    check_out(out)?;
+    check_destination(out)?;
     let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
     // The newest versions come first, or an old version of `log` could take the name of the file `log.7`.
@@ -75,7 +75,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
 pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result<()> {
     let refusal = "name one disk, and a folder that does not exist yet. Nothing was written. Keep the folders that you have saved before";
     anyhow::ensure!(disks.len() == 1 && !out.exists(), refusal);
-    check_out(out)?;
+    check_destination(out)?;
     let store = store_in(&disks[0])?;
     for folder in ["parts", "aside"].map(|it| out.join(it)) {
         let made = fs::create_dir_all(&folder);
@@ -123,7 +123,7 @@ pub fn save_copies(disks: &[PathBuf], out: &Path, prefixes: &[String]) -> Result
 }
 
 /// Refuses a place for the result that is a file, a disk, or inside the folder `aside` of a disk.
-fn check_out(out: &Path) -> Result<()> {
+fn check_destination(out: &Path) -> Result<()> {
     // If the user forgets the last argument, `out` is one of the disks.
     let is_store = store_in(out).is_ok_and(|it| it.join("mark").is_file());
     // The user empties that folder after the rescue.
@@ -131,10 +131,8 @@ fn check_out(out: &Path) -> Result<()> {
     let absolute = std::path::absolute(out)?;
     let existing = absolute.ancestors().find_map(|it| it.canonicalize().ok());
     let is_of_node = is_store || existing.is_some_and(|it| it.ancestors().any(is_aside));
-    let (name, advice) = (
-        out.display(),
-        "nothing was written: name a folder for the files last",
-    );
+    let name = out.display();
+    let advice = "nothing was written: name a folder for the files last";
     anyhow::ensure!(!is_of_node, "{name} belongs to a node, and {advice}");
     anyhow::ensure!(!out.is_file(), "{name} is a file, and {advice}");
     Ok(())
