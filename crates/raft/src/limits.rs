@@ -165,6 +165,9 @@ pub const FORWARD_RETRY: Duration = Duration::from_millis(25);
 /// Clients are told to wait for so long after OVERLOADED and similar errors, in milliseconds.
 pub const RETRY_AFTER_MS: u64 = 50;
 
+/// The same after NO_SNAPSHOT. Each new attempt may make the state machine write down its whole state.
+pub const RETRY_SNAPSHOT_AFTER_MS: u64 = 1000;
+
 /// The memory that a request on a stream of requests counts for, besides its own bytes.
 pub const REQUEST_BYTES: usize = 2 << 10;
 

@@ -168,6 +168,8 @@ fn a_backup_ends_with_the_error_of_a_disk_that_cannot_read_any_snapshot() {
     let refused = cluster.raft_client(&["snapshot", "save", file.to_str().unwrap()]);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("Input/output error"), "{said}");
+    let attempts = cluster.log(1, Process::Raft).matches("taken as of").count();
+    assert!((1..40).contains(&attempts), "{attempts} snapshots");
     // The client shows the error of its last attempt, whose time may end before the next snapshot is there.
     for timeout_ms in 1..=20 {
         let request = pb::SaveSnapshotRequest {

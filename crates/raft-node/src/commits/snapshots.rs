@@ -58,8 +58,10 @@ pub struct Taking {
     new_pause: NewPause,
     /// After a failure, no snapshot is taken before this time.
     not_before: Time,
-    /// Somebody waits for a snapshot that covers this entry.
+    /// Another node waits for a snapshot that covers this entry.
     requested_index: Index,
+    /// The same for a client that saves a backup.
+    backup_index: Index,
 }
 
 impl Taking {
@@ -78,6 +80,7 @@ impl Taking {
             new_pause: NewPause::No,
             not_before: Time(0),
             requested_index: 0,
+            backup_index: 0,
         }
     }
 
@@ -98,11 +101,15 @@ impl Taking {
         let newest = log.newest();
         let (snapshot_index, snapshot_bytes) =
             newest.map_or((0, 0), |it| (it.position.index, it.bytes));
+        // Whether the last snapshot does not include an entry, and a new one would.
+        let would_add = |index| snapshot_index < index && index <= applied;
+        if would_add(self.backup_index) {
+            return true;
+        }
         if now < self.not_before || applied <= snapshot_index {
             return false; // The last attempt has just failed, or nothing is new.
         }
-        // Somebody has asked for a snapshot that includes this entry. The last snapshot does not, and a new one would.
-        if snapshot_index < self.requested_index && self.requested_index <= applied {
+        if would_add(self.requested_index) {
             return true;
         }
         if room.is_full && now >= self.full_not_before {
@@ -144,10 +151,16 @@ impl Taking {
         self.requested_index = self.requested_index.max(index);
     }
 
+    /// A client waits for a backup that covers the committed entry `index`. It need not wait for the pause after a failure. Other nodes
+    /// must: they ask every second, and would keep a program down that crashes in its snapshot.
+    pub fn want_backup(&mut self, index: Index) {
+        self.backup_index = self.backup_index.max(index);
+    }
+
     /// The snapshot is complete.
     pub fn taken(&mut self, now: Time) {
         self.under_way = false;
-        self.new_pause = NewPause::No;
+        (self.not_before, self.new_pause) = (Time(0), NewPause::No);
         self.full_not_before = now + FULL_LOG_PAUSE;
     }
 
@@ -162,7 +175,7 @@ impl Taking {
         self.under_way = false;
         self.new_pause = NewPause::IfReconnected;
         self.not_before = now + SNAPSHOT_BACKOFF;
-        self.requested_index = 0;
+        (self.requested_index, self.backup_index) = (0, 0);
     }
 
     /// A new connection to the state machine begins. If its last snapshot has failed, the pause begins anew when it has caught up.
@@ -172,12 +185,6 @@ impl Taking {
         if self.new_pause == NewPause::IfReconnected {
             self.new_pause = NewPause::WhenCaughtUp;
         }
-    }
-
-    /// Ends the pause after a failure, because a client waits for a backup. Peers must not end it: they ask every second, and would
-    /// keep a program down that crashes in its snapshot.
-    pub fn end_pause(&mut self) {
-        (self.not_before, self.new_pause) = (Time(0), NewPause::No);
     }
 }
 

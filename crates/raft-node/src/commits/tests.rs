@@ -353,15 +353,23 @@ fn a_state_in_doubt_gets_its_snapshot_later() {
 }
 
 #[test]
-fn only_a_backup_ends_the_pause_after_a_failed_snapshot() {
+fn only_a_backup_need_not_wait_for_the_pause_after_a_failed_snapshot() {
     let (here, room) = (log(1, 100), LogRoom::UNLIMITED);
     let mut taking = Taking::new(500_000, 2_000);
     taking.not_taken(Time(0));
     taking.want(50);
     assert!(!taking.begin(Time(0), 100, &here, room));
     taking.note_reconnect();
-    taking.end_pause();
+    taking.want_backup(100);
+    assert!(!taking.begin(Time(0), 99, &here, room));
+    assert!(!taking.is_idle(Time(0)), "the alarm would end");
     assert!(taking.begin(Time(0), 100, &here, room));
+    taking.not_taken(Time(0));
+    assert!(!taking.begin(Time(0), 100, &here, room), "only one attempt");
+    taking.want_backup(100);
+    assert!(taking.begin(Time(0), 100, &here, room));
+    taking.taken(Time(0));
+    assert!(taking.is_idle(Time(0)), "a success ends the pause");
 }
 
 #[test]

@@ -26,6 +26,7 @@ use wire::status::{detail_of, kind_status};
 use crate::convert;
 use crate::limits::{
     CONNECT_DEADLINE, FORWARD_RETRY, LAST_ANSWERS, MAX_MESSAGE_BYTES, MAX_PEERS, RETRY_AFTER_MS,
+    RETRY_SNAPSHOT_AFTER_MS,
 };
 use crate::locked;
 use crate::net;
@@ -82,6 +83,7 @@ pub fn error_status(shared: &DaemonState, kind: ErrorKind, sentence: &str, index
         | ErrorKind::NoCluster
         | ErrorKind::Founding
         | ErrorKind::NoQuorum => RETRY_AFTER_MS,
+        ErrorKind::NoSnapshot => RETRY_SNAPSHOT_AFTER_MS,
         _ => 0,
     };
     let detail = ErrorDetail {

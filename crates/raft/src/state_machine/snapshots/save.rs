@@ -201,9 +201,9 @@ impl Snapshots {
             room.map_err(|it| (ErrorKind::NoSnapshot, it))?;
             // The state machine must be connected, and support snapshots.
             self.check_machine(deadline).await?;
-            locked(&self.state.schedule).end_pause();
             // Asks the task that applies entries to take one.
-            self.want(index);
+            locked(&self.state.schedule).want_backup(index);
+            self.state.wake_applier.notify_one();
             let attempted = timeout_at(deadline, attempts.changed()).await;
             if !matches!(attempted, Ok(Ok(()))) {
                 let sentence = format!("no snapshot as of entry {index} was there in time{damage}");
@@ -243,12 +243,6 @@ impl Snapshots {
         });
         read.await
             .map_err(|error| (ErrorKind::NoSnapshot, error.to_string()))
-    }
-
-    /// Somebody waits for a snapshot as of `index` or later. That index is committed.
-    pub(super) fn want(&self, index: Index) {
-        locked(&self.state.schedule).want(index);
-        self.state.wake_applier.notify_one();
     }
 }
 

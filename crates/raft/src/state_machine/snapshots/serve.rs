@@ -49,7 +49,8 @@ impl Snapshots {
         let committed = self.shared.core().commit;
         if covered < at_least && at_least <= committed {
             // Have a new snapshot taken.
-            self.want(at_least);
+            locked(&self.state.schedule).want(at_least);
+            self.state.wake_applier.notify_one();
         }
         quarantine::append_if_awaited(&self.shared, at_least);
     }
