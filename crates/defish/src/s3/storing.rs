@@ -16,6 +16,7 @@ use s3s::{Body, S3Error, S3Result, s3_error};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
+use wire::listen::BODY_STOPPED;
 
 use super::checks::{Checks, as_header};
 use crate::disk::{NotStored, WRITE_DEADLINE};
@@ -377,8 +378,25 @@ fn wrong_length(size: u64) -> S3Error {
 
 /// The answer when the body of a request cannot be read to its end.
 pub fn body_broke_off(error: impl std::fmt::Display) -> S3Error {
+    // Clients try again after this code, and give up the whole upload after the other one.
+    if error.to_string().contains(BODY_STOPPED) {
+        return s3_error!(RequestTimeout, "{BODY_STOPPED}. Try again");
+    }
     s3_error!(
         IncompleteBody,
         "the request broke off: {error}. Nothing was stored"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_has_stalled_gets_a_code_after_which_it_tries_again() {
+        let stalled = body_broke_off(format!("Underlying: message: {BODY_STOPPED:?}"));
+        assert_eq!(stalled.code().as_str(), "RequestTimeout");
+        let malformed = body_broke_off("a chunk has no size");
+        assert_eq!(malformed.code().as_str(), "IncompleteBody");
+    }
 }

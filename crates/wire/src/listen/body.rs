@@ -12,7 +12,7 @@ use tonic::Status;
 use tonic::codegen::{Body, Bytes, StdError};
 
 use super::connections::{Call, Reason};
-use super::settings::BODY_PIECE;
+use super::settings::{BODY_PIECE, BODY_STOPPED};
 use crate::raft::{ErrorDetail, ErrorKind};
 use crate::status::{Reader, kind_status};
 
@@ -222,10 +222,7 @@ impl<B> RequestBody<B> {
                 "too much is on its way on this connection: nothing was done. Send fewer large requests at the same \
                  time, or try again shortly",
             ),
-            _ => (
-                ErrorKind::Invalid,
-                "the request stopped in its middle, and was given up: nothing was done",
-            ),
+            _ => (ErrorKind::Invalid, BODY_STOPPED),
         };
         let detail = ErrorDetail {
             kind: kind.into(),

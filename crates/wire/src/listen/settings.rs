@@ -19,6 +19,10 @@ pub const BODY_DEADLINE: Duration = Duration::from_secs(10);
 /// See [`BODY_DEADLINE`].
 pub const BODY_PIECE: usize = 16 << 10;
 
+/// The error of a body that has missed its deadline. Libraries that wrap the error keep only its text.
+pub const BODY_STOPPED: &str =
+    "the request stopped in its middle, and was given up: nothing was done";
+
 /// How often HTTP/2 sends a ping, and how long it waits for the answer.
 pub const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 
