@@ -332,6 +332,9 @@ def uploads():
     small = other.upload_part(**upload, PartNumber=2, Body=b"small")
     copied = other.upload_part_copy(**upload, PartNumber=1, CopySource="one/parts", CopySourceRange="bytes=3-6000002")
     assert [it["Size"] for it in one.list_parts(**upload)["Parts"]] == [6000000, 5]
+    assert not one.list_parts(**upload, MaxParts=0)["IsTruncated"], "a client would ask for the same page for ever"
+    attributes = one.get_object_attributes(Bucket="one", Key="parts", ObjectAttributes=["ObjectParts"], MaxParts=0)
+    assert not attributes["ObjectParts"]["IsTruncated"]
     assert [it["Key"] for it in one.list_multipart_uploads(Bucket="one")["Uploads"]] == ["half"]
     parts = [{"PartNumber": 1, "ETag": copied["CopyPartResult"]["ETag"]}, {"PartNumber": 2, "ETag": small["ETag"]}]
     wrong = [parts[0], {"PartNumber": 2, "ETag": '"0123"'}]

@@ -129,7 +129,8 @@ impl Node {
             xml.add("PartNumberMarker", after);
             xml.add("NextPartNumberMarker", last);
             xml.add("MaxParts", most);
-            xml.add("IsTruncated", page.more);
+            // As in the lists of names: a client that asks for no parts would repeat its request for ever.
+            xml.add("IsTruncated", page.more && most > 0);
             for part in &page.parts {
                 xml.group("Part", |xml| {
                     xml.add("PartNumber", part.number);
@@ -171,7 +172,7 @@ impl Node {
                     xml.add("PartNumberMarker", after);
                     xml.add("NextPartNumberMarker", last);
                     xml.add("MaxParts", most);
-                    xml.add("IsTruncated", last < file.parts);
+                    xml.add("IsTruncated", last < file.parts && most > 0);
                     for (number, part) in (after + 1..).zip(&page) {
                         xml.group("Part", |xml| {
                             xml.add("PartNumber", number);
