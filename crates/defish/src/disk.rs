@@ -49,8 +49,11 @@ use crate::{hex, locked};
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// So many calls of [`Disk::run`] have a thread at the same time. That is half of Tokio's threads, so uploads get the others.
+/// So many calls of [`Disk::run`] have a thread at the same time.
 const RUNNING_MAX: usize = 256;
+
+/// The most threads that wait for the disk. If it hangs, they wait for ever, so the runtime needs more than these.
+pub const THREADS_MAX: usize = RUNNING_MAX + ARRIVING_MAX;
 
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
@@ -144,8 +147,12 @@ impl Disk {
         }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = Arc::new(File::open(folder.join("parts")).with_context(name)?);
+        // After a failed sync the store still serves: it may have the last copies. A disk that the kernel has made read-only because of
+        // an error refuses every sync. The folder itself may be new, so its parent is synced, too.
+        let sync = |folder| File::open(folder)?.sync_all();
+        has_sync_failed |= folder.ancestors().take(2).try_for_each(sync).is_err();
         // This store will offer the parts that it finds. But the last process may have died before it had synced a name or a repair, and
-        // a person may have copied parts here. After a failure the store still serves: it may have the last copies.
+        // a person may have copied parts here.
         has_sync_failed |= !ids.is_empty() && sync_whole_disk(&parts_folder).is_err();
         let (store, parts) = (folder.to_owned(), parts_folder.clone());
         std::thread::spawn(move || sync_parts_in_rounds(&store, &parts, &arriving));
@@ -470,14 +477,15 @@ impl Disk {
     }
 
     /// Takes a file of [`Disk::list_aside`] back if it has the size and the checksums of `part`, and this store has no such copy.
-    /// Another part with its id, or a copy that cannot be read, is set aside. The caller syncs the folders, before the store serves.
+    /// Another part with its id, or a copy that cannot be read, is set aside. Returns whether it took the file. Then the caller
+    /// syncs the folders, before the store serves.
     ///
     /// # Errors
     /// When the disk fails, the label of the file is damaged, or the file is marked by [`Disk::note_suspect`].
-    pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<()> {
+    pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<bool> {
         let fits = |path: &Path| label_of(path).map(|it| it.is_of(part.size, &part.checksums));
         if fits(&self.path(id)).unwrap_or(false) || !fits(from)? {
-            return Ok(());
+            return Ok(false);
         }
         // A copy whose repair could not be synced would end the process again.
         if fs::metadata(from)?.modified()? == SystemTime::UNIX_EPOCH {
@@ -488,7 +496,7 @@ impl Disk {
         }
         fs::rename(from, self.path(id))?;
         locked(&self.ids).insert(id, None);
-        Ok(())
+        Ok(true)
     }
 
     /// Syncs which parts are in `parts`, and which in `aside`.
@@ -568,8 +576,8 @@ fn room_of(about: &StatVfs) -> (u64, u64) {
     (bytes(all), bytes(free))
 }
 
-/// Makes what is missing of the folder of a store, and syncs it. The file `mark` says which store the folder is. Parts that are there
-/// without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
+/// Makes what is missing of the folder of a store, which the caller syncs. The file `mark` says which store the folder is. Parts that
+/// are there without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
 fn prepare(folder: &Path) -> io::Result<()> {
     if folder.is_symlink() && !fs::exists(folder)? {
         let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
@@ -584,9 +592,7 @@ fn prepare(folder: &Path) -> io::Result<()> {
         }
         write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
     }
-    // The folder itself may be new, so its parent is synced, too.
-    let mut folders = folder.ancestors().take(2);
-    folders.try_for_each(|folder| File::open(folder)?.sync_all())
+    Ok(())
 }
 
 /// Moves a file of a store from `parts` to `aside`. Two clusters may have given the same id, so a name that is taken gets a `+`.

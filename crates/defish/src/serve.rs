@@ -21,7 +21,7 @@ use wire::{raft::NodeReference, task::spawn_blocking};
 
 use crate::index::{IndexClient, IndexError, IndexResult, LocalState, expect_kind, raft_client};
 use crate::peers::{Peers, Secret};
-use crate::{disk::Disk, node::Node, port::open_port, secure::Security};
+use crate::{disk, disk::Disk, node::Node, port::open_port, secure::Security};
 
 /// The port for S3, and for other stores.
 pub const PORT: u16 = 6006;
@@ -38,6 +38,9 @@ const FOLDER_PAUSE: Duration = Duration::from_secs(1);
 /// After the order to stop, open requests have this time to end. A client whose answer is cut off cannot know whether it has got a
 /// lock. `scripts/init.sh` kills the process after 3 s.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
+
+/// Threads for long computations, such as the checksum of an upload in parts. They stay free while the disk hangs.
+const THREADS_WITHOUT_DISK: usize = 16;
 
 /// The folder of the store in the data directory. The state machine has another one, since a node that gives up its id also gives
 /// up its state, and never its parts.
@@ -65,12 +68,19 @@ pub fn run(config: Config, pace: Pace) -> Result<()> {
     }?;
     let start = |mut threads: Builder| threads.enable_all().build().context("cannot start threads");
     let for_machine = start(Builder::new_current_thread())?;
-    let for_files = start(Builder::new_multi_thread())?;
+    let for_files = start(runtime_for_files())?;
     let result = for_machine.block_on(serve_node(config, pace, for_files.handle()));
     // Do not wait for running tasks, so that the process ends even if a disk hangs.
     for_files.shutdown_background();
     for_machine.shutdown_background();
     result
+}
+
+/// The runtime of the store and the gateway.
+fn runtime_for_files() -> Builder {
+    let mut runtime = Builder::new_multi_thread();
+    runtime.max_blocking_threads(disk::THREADS_MAX + THREADS_WITHOUT_DISK);
+    runtime
 }
 
 /// Opens the file index, which is the state machine of this node, and serves it to the Raft daemon. It also starts the S3 server and
@@ -250,19 +260,26 @@ async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result
     let Ok(aside) = disk.run(Disk::list_aside).await.inspect_err(unreadable) else {
         return Ok(());
     };
+    let mut is_any_back = false;
     for page in aside.chunks(RECORDS) {
         let known = index.parts(page.iter().map(|it| it.0).collect()).await?;
         for (id, path) in page.iter().cloned() {
-            if let Some(part) = known.get(&id).cloned()
-                && let Err(error) = disk.run(move |it| it.bring_back(id, &part, &path)).await
-            {
-                tracing::error!(
+            let Some(part) = known.get(&id).cloned() else {
+                continue;
+            };
+            match disk.run(move |it| it.bring_back(id, &part, &path)).await {
+                Ok(is_back) => is_any_back |= is_back,
+                Err(error) => tracing::error!(
                     "part {id} stays in files/aside, where `defish rescue` reads it: {error}"
-                );
+                ),
             }
         }
     }
-    Ok(disk.run(Disk::sync_names).await?)
+    // A disk that refuses every sync must still serve its copies.
+    if is_any_back {
+        disk.run(Disk::sync_names).await?;
+    }
+    Ok(())
 }
 
 /// Ends with an error when the folder of the store was replaced. The process is then started again, with what is there now.
@@ -350,6 +367,20 @@ async fn until_answered<T, F: Future<Output = IndexResult<T>>>(call: impl Fn() -
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_disk_that_hangs_leaves_threads_for_other_work() {
+        let runtime = runtime_for_files().enable_time().build().unwrap();
+        runtime.block_on(async {
+            let hanging = Arc::new(tokio::sync::RwLock::new(()));
+            let _until_the_end = hanging.write().await;
+            for disk in std::iter::repeat_n(hanging.clone(), disk::THREADS_MAX) {
+                spawn_blocking(move || drop(disk.blocking_read()));
+            }
+            let other_work = tokio::time::timeout(Duration::from_secs(30), spawn_blocking(|| ()));
+            assert!(other_work.await.is_ok());
+        });
+    }
 
     #[tokio::test]
     async fn a_clone_gives_up_its_id_unless_the_whole_node_was_cloned() {

@@ -189,6 +189,30 @@ fn a_failed_sync_ends_the_store_and_then_its_disk_counts_as_full() {
     });
 }
 
+/// After an error, ext4 refuses every sync until it is mounted again. Its files can still be read.
+#[test]
+fn a_store_starts_and_serves_its_copies_on_a_disk_that_refuses_every_sync() {
+    let mut files = Files::new(1);
+    let (failing, here) = (files.file("bad-disk"), files.file("here"));
+    let folder = files.cluster.data(1).join("files");
+    preload(&mut files, 1, "failing_sync");
+    files.cluster.set("SYNCS_FAIL_WHILE", &failing);
+    files.cluster.set("SYNCS_FAIL_IN", folder.to_str().unwrap());
+    files.start();
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    std::fs::write(&failing, "").unwrap();
+    std::fs::write(folder.join("aside/ffff"), "unknown to the log").unwrap();
+    files.cluster.terminate(1, Process::StateMachine, SOON);
+    files.cluster.start_process(1, Process::StateMachine);
+    let bytes = files.cluster.eventually("it serves again", SOON, |_| {
+        let got = files.run(1, &["get", "photos/cat.jpg", "-"]);
+        got.status.success().then_some(got.stdout)
+    });
+    assert_eq!(bytes, [7; 5000]);
+    assert!(is_called_full(&files, "n1"));
+}
+
 #[test]
 fn a_rescue_onto_a_small_disk_leaves_its_room_to_the_files_that_fit() {
     let files = Files::started(1);

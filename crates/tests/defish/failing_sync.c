@@ -1,5 +1,5 @@
 // For LD_PRELOAD: the sync of an arriving part fails, while the file that SYNCS_FAIL_WHILE names exists. So does that of the folder
-// SYNCS_FAIL_OF, if this variable is set.
+// SYNCS_FAIL_OF, and of everything in the folder SYNCS_FAIL_IN and of that folder, if these variables are set.
 
 #include <errno.h>
 #include <stdio.h>
@@ -13,7 +13,8 @@ int fsync(int descriptor) {
     snprintf(link, sizeof link, "/proc/self/fd/%d", descriptor);
     int is_part = readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/files/incoming/");
     int is_named = getenv("SYNCS_FAIL_OF") && strcmp(path, getenv("SYNCS_FAIL_OF")) == 0;
-    if ((is_part || is_named) && access(getenv("SYNCS_FAIL_WHILE"), F_OK) == 0) {
+    int is_inside = getenv("SYNCS_FAIL_IN") && strstr(path, getenv("SYNCS_FAIL_IN")) == path;
+    if ((is_part || is_named || is_inside) && access(getenv("SYNCS_FAIL_WHILE"), F_OK) == 0) {
         errno = EIO;
         return -1;
     }
