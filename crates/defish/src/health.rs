@@ -22,7 +22,7 @@ pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls
 
 /// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
 const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files that the log does not know. If the logs were lost, keep \
-    the disks, and restore a snapshot or run `defish rescue`: see \"Backup\" in the guide of DeFiSh. If nobody needs these files, \
+    the disks, and restore a snapshot or run `defish rescue`: see \"Restore\" in the guide of DeFiSh. If nobody needs these files, \
     empty DATADIR/files/aside when the nodes have moved them there";
 
 /// Why a store with [`Store::has_aside`] must stay.

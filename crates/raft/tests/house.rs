@@ -339,20 +339,18 @@ fn the_top_level_is_as_it_was_drawn() {
     assert_eq!(found, drawn.into_iter().map(str::to_owned).collect());
 }
 
-/// The files that people read first, and those that they are sent to.
-const GUIDES: [&str; 11] = [
-    "README.md",
-    "crates/README.md",
-    "crates/config/README.md",
-    "crates/raft-client/README.md",
-    "crates/defish/README.md",
-    "docker/KUBERNETES.md",
-    "docker/MONITORING.md",
-    "docker/README.md",
-    "proto/HTTP.md",
-    "proto/README.md",
-    "scripts/README.md",
-];
+/// The pages of the manual, as paths from the root.
+fn guides() -> Vec<PathBuf> {
+    let mut folders = Vec::from(["", "crates", "docker", "proto", "scripts"].map(PathBuf::from));
+    folders.extend(crates().iter().map(|name| Path::new("crates").join(name)));
+    let mut files = Vec::new();
+    for folder in folders {
+        let names = fs::read_dir(root().join(&folder)).unwrap();
+        files.extend(names.map(|it| folder.join(it.unwrap().file_name())));
+    }
+    files.retain(|file| file.extension().is_some_and(|it| it == "md"));
+    files
+}
 
 /// The name by which a heading is linked.
 fn anchor(heading: &str) -> String {
@@ -369,9 +367,9 @@ fn anchor(heading: &str) -> String {
 #[test]
 fn the_links_of_the_guides_lead_somewhere() {
     let mut wrong = Vec::new();
-    for guide in GUIDES {
-        let text = fs::read_to_string(root().join(guide)).unwrap();
-        let folder = Path::new(guide).parent().unwrap();
+    for file in guides() {
+        let text = fs::read_to_string(root().join(&file)).unwrap();
+        let (guide, folder) = (file.display(), file.parent().unwrap());
         for (before, after) in text.split("](").zip(text.split("](").skip(1)) {
             let target = after.split(')').next().unwrap();
             if target.contains("://") {
@@ -379,7 +377,7 @@ fn the_links_of_the_guides_lead_somewhere() {
             }
             let (path, heading) = target.split_once('#').unwrap_or((target, ""));
             let path = match path {
-                "" => root().join(guide),
+                "" => root().join(&file),
                 path => root().join(folder).join(path),
             };
             let linked = match fs::read_to_string(&path) {
