@@ -166,7 +166,7 @@ pub const FORWARD_RETRY: Duration = Duration::from_millis(25);
 pub const RETRY_AFTER_MS: u64 = 50;
 
 /// The same after NO_SNAPSHOT. Each new attempt may make the state machine write down its whole state.
-pub const RETRY_SNAPSHOT_AFTER_MS: u64 = 1000;
+pub const RETRY_SNAPSHOT_AFTER_MS: u64 = 500;
 
 /// The memory that a request on a stream of requests counts for, besides its own bytes.
 pub const REQUEST_BYTES: usize = 2 << 10;
