@@ -127,6 +127,19 @@ fn a_request_that_a_busy_node_refuses_is_sent_again() {
 }
 
 #[test]
+fn a_part_that_has_stalled_is_sent_again() {
+    const STALLED: &str =
+        "400 \r\nconnection: close\r\n\r\n<Error><Code>RequestTimeout</Code></Error>";
+    let (files, here, _) = started();
+    let slow = proxy(&files, |it| {
+        it.contains("partNumber=2")
+            .then_some(Fault::Answer(STALLED))
+    });
+    let put = ["put", "--part-size", "5", &here, "photos/cat"];
+    after_retries(1, run(&files, &slow, &put, Stdio::null()));
+}
+
+#[test]
 fn an_upload_in_parts_goes_on_when_answers_are_lost() {
     let (files, here, bytes) = started();
     let lossy = proxy(&files, |it| it.contains("uploadId").then_some(ANSWER_LOST));

@@ -22,7 +22,7 @@ use super::retry::{Temporary, retry, retry_idempotent};
 use super::transfer::{Progress, ending_signals, standard_stream};
 use crate::locked;
 
-/// How much of a file is read at once.
+/// How much of a file is read and sent at once.
 const PIECE_BYTES: u64 = 256 << 10;
 
 /// A part of what comes through a pipe. It is in memory, because a request begins with its length.
@@ -268,7 +268,7 @@ impl Source {
         let length = self.part.end - self.part.start;
         let body = match self.left {
             Some(_) => self.read_part(length).await?,
-            None => self.piped.clone().into(),
+            None => in_pieces(self.piped.clone()),
         };
         let answer = expect(StatusCode::OK, s3.upload(request, length, body).await?).await?;
         if self.left == Some(0)
@@ -294,4 +294,11 @@ impl Source {
             }
         })))
     }
+}
+
+/// A body with these bytes. The deadline of an upload begins anew with each piece, so one large piece would miss it on a slow link.
+fn in_pieces(bytes: Bytes) -> Body {
+    let offsets = (0..bytes.len()).step_by(PIECE_BYTES as usize);
+    let piece = move |from| bytes.slice(from..bytes.len().min(from + PIECE_BYTES as usize));
+    Body::from_stream(stream::iter(offsets).map(piece).map(anyhow::Ok))
 }

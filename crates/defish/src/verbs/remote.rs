@@ -283,7 +283,9 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
         _ => format!("refused with {status}, but not by S3: check AWS_ENDPOINT_URL (port 6006)"),
     };
     match code.as_deref() {
-        Some("SlowDown" | "ServiceUnavailable") => bail!(Temporary::Unavailable(sentence)),
+        Some("SlowDown" | "ServiceUnavailable" | "RequestTimeout") => {
+            bail!(Temporary::Unavailable(sentence))
+        }
         _ if status.is_server_error() => bail!(Temporary::InDoubt(sentence)),
         _ => bail!(sentence),
     }
