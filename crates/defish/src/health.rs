@@ -152,7 +152,7 @@ impl Health {
             is_leaving: store.leaving,
             is_comparing: !store.compared,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
-            disk_percent: store.bytes.saturating_sub(store.free) * 100 / store.bytes.max(1),
+            disk_percent: disk_percent(store),
             has_aside: store.has_aside,
             may_have_unknown_parts: index.first > 0
                 && (!store.compared || store.start < index.first),
@@ -357,6 +357,12 @@ fn without_future_dates(stores: &[Store], now_ms: u64) -> Vec<Store> {
         }
     }
     stores
+}
+
+/// How full the disk of a store is. Some network file systems say that they have 8 EiB.
+fn disk_percent(store: &Store) -> u64 {
+    let used = u128::from(store.bytes.saturating_sub(store.free));
+    (used * 100 / u128::from(store.bytes.max(1))) as u64
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
@@ -820,7 +826,7 @@ mod tests {
     #[test]
     fn a_disk_that_takes_nothing_gets_other_advice_than_one_that_lacks_room() {
         let (index, mut stores) = five(&[]);
-        (stores[0].free, stores[1].free) = (0, 20);
+        (stores[0].bytes, stores[0].free, stores[1].free) = (1 << 63, 0, 20);
         let look = Health::at(0, &index, &stores).look;
         assert!(look[0].contains("n1 is full, or fails"), "{look:?}");
         assert!(look[1].contains("n2 is nearly full"), "{look:?}");
