@@ -28,13 +28,14 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
+use defish_core::limits::BLOCK_BYTES;
 use defish_core::model::Part;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
-    Access, CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, access, flock, openat2,
-    statvfs,
+    Access, Advice, CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, access, fadvise,
+    flock, openat2, statvfs,
 };
-use rustix::io::{ReadWriteFlags, pread, preadv2};
+use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
 
@@ -364,6 +365,26 @@ impl Disk {
         Ok(())
     }
 
+    /// Asks the system to drop a part from its memory, so that a check reads the disk.
+    ///
+    /// # Errors
+    /// When its file cannot be opened.
+    pub fn drop_cached(&self, id: u64) -> io::Result<()> {
+        let file = File::open(self.path(id))?;
+        Ok(fadvise(file, 0, None, Advice::DontNeed)?)
+    }
+
+    /// Syncs a part that an earlier process has left, and its name.
+    ///
+    /// # Errors
+    /// The part may be only in memory, as on a disk that the kernel has made read-only because of an error.
+    pub fn sync_copy(&self, id: u64) -> io::Result<()> {
+        let (path, file) = (self.path(id), File::open(self.path(id))?);
+        let sync_name = |()| File::open(self.folder.join("parts"))?.sync_all();
+        let synced = file.sync_all().and_then(sync_name);
+        synced.inspect_err(|error| self.log_failure("sync the copy", &path, error))
+    }
+
     /// Remembers that a part was read whole and is good.
     ///
     /// # Errors
@@ -392,7 +413,16 @@ impl Disk {
         let file = File::options().write(true).open(self.path(id))?;
         // A write gives the file today's date. If that could not be undone, the copy would count as checked after a restart.
         file.set_modified(SystemTime::UNIX_EPOCH)?;
-        file.write_all_at(bytes, at)?;
+        let is_at_end = piece == Piece::Label || (bytes.len() as u64) < BLOCK_BYTES;
+        match file.write_all_at(bytes, at) {
+            // The last block and the label share a page, which the kernel must read to change only one of them. If the disk cannot
+            // read it, the file gets a new end. The check that repairs the last block then also writes the label.
+            Err(error) if is_at_end && Errno::from_io_error(&error) == Some(Errno::IO) => {
+                file.set_len(at)?;
+                file.write_all_at(bytes, at)?;
+            }
+            written => written?,
+        }
         if piece == Piece::Label {
             file.set_len(at + bytes.len() as u64)?;
         }
@@ -583,9 +613,11 @@ fn prepare(folder: &Path) -> io::Result<()> {
         let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
         return Err(io::Error::other(sentence));
     }
-    for name in ["incoming", "aside", "parts"] {
+    for name in ["incoming", "parts"] {
         fs::create_dir_all(folder.join(name))?;
     }
+    // A person may have removed it, and a store on a read-only disk can serve without it.
+    let _ = fs::create_dir(folder.join("aside"));
     if !fs::exists(folder.join("mark"))? {
         for part in fs::read_dir(folder.join("parts"))? {
             move_aside(folder, &part?.file_name())?;
@@ -910,7 +942,7 @@ mod tests {
             // As with a quota: the permissions allow a write, and it fails.
             fs::remove_dir(folder.path().join(broken)).unwrap();
             fs::write(folder.path().join(broken), "").unwrap();
-            disk.note_failed_write(rustix::io::Errno::MFILE.into());
+            disk.note_failed_write(Errno::MFILE.into());
             assert!(disk.is_writable(Instant::now()));
             let refused = store(&disk, 1, b"meow").await;
             assert!(matches!(refused, Err(NotStored::Disk(_))), "{refused:?}");

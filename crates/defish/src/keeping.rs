@@ -141,7 +141,14 @@ impl Node {
                 tracing::warn!("part {id} was not copied, and is tried again later: {why:#}");
                 false
             }
-            Job::Check(id, part) => self.check(id, part, reachable, is_slow).await,
+            Job::Check(id, part) => {
+                self.on_disk(Disk::drop_cached, id).await;
+                // A copy that the log does not count is offered after its check, so it must be durable. Only the last one need not be.
+                let is_last = part.damaged || !reachable.iter().any(|it| part.is_on(it.id));
+                let needs_sync = !part.is_on(self.disk.id) && !is_last;
+                self.check(id, part, reachable, is_slow).await
+                    && (!needs_sync || self.on_disk(Disk::sync_copy, id).await)
+            }
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.

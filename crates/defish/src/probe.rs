@@ -80,7 +80,7 @@ impl Probe {
     }
 }
 
-/// Asks the system to drop its copy of a file from memory, and reads the file. ZFS has a cache of its own, and may answer from that.
+/// Asks the system to drop its copy of a file from memory, and reads the file. ZFS and btrfs may answer from caches of their own.
 fn read_from_disk(path: &Path) -> io::Result<String> {
     let file = File::open(path)?;
     fadvise(&file, 0, None, Advice::DontNeed)?;

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
 use std::time::UNIX_EPOCH;
 
@@ -128,6 +129,27 @@ fn status_warns_of_a_repair_that_always_fails_until_the_cause_is_removed() {
 }
 
 #[test]
+fn a_copy_with_a_bad_sector_at_its_end_is_repaired() {
+    let mut files = Files::new(3);
+    preload(&mut files, 3, "bad_last_page");
+    files.start();
+    let here = files.file("here");
+    std::fs::write(&here, vec![7; (1 << 20) + 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    let parts = files.cluster.data(3).join("files/parts");
+    let copy = parts.read_dir().unwrap().next().unwrap().unwrap().path();
+    let good = std::fs::read(&copy).unwrap();
+    let file = File::options().write(true).open(&copy).unwrap();
+    file.write_all_at(b"rot", (1 << 20) + 4500).unwrap();
+    files.says(3, &["get", "photos/cat.jpg", &here]);
+    let is_repaired = |_: &_| (std::fs::read(&copy).unwrap() == good).then_some(());
+    files.cluster.eventually("the repair", SOON, is_repaired);
+}
+
+#[test]
 fn a_download_leaves_a_slow_disk_for_another_holder() {
     const BLOCKS: usize = 16;
     let (files, slow_disk) = with_bad_third_disk("slow_disk", "SLOW_DISK");
@@ -211,6 +233,32 @@ fn a_store_starts_and_serves_its_copies_on_a_disk_that_refuses_every_sync() {
     });
     assert_eq!(bytes, [7; 5000]);
     assert!(is_called_full(&files, "n1"));
+}
+
+#[test]
+fn a_copy_whose_name_cannot_be_synced_does_not_count() {
+    let mut files = Files::new(3);
+    let (failing, here) = (files.file("bad-disk"), files.file("here"));
+    let parts = files.cluster.data(3).join("files/parts");
+    preload(&mut files, 3, "failing_sync");
+    let cluster = &mut files.cluster;
+    cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
+    cluster.set_for(3, "SYNCS_FAIL_OF", parts.to_str().unwrap());
+    files.start();
+    // The third store is left with a copy that the log does not know, as if it had ended after a failed sync.
+    files.cluster.kill_process(3, Process::StateMachine);
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    let good = files.cluster.data(1).join("files/parts").read_dir();
+    let good = good.unwrap().next().unwrap().unwrap();
+    std::fs::copy(good.path(), parts.join(good.file_name())).unwrap();
+    std::fs::write(&failing, "").unwrap();
+    files.cluster.start_process(3, Process::StateMachine);
+    files.cluster.eventually("its log says why", SOON, |it| {
+        let log = it.log(3, Process::StateMachine);
+        log.contains("cannot sync the copy").then_some(())
+    });
+    assert!(!files.says(1, &["ls", "photos/cat.jpg"]).contains("n3"));
 }
 
 #[test]
