@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::num::NonZero;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use defish_core::limits::BLOCK_BYTES;
+use rustix::fs::{Advice, fadvise};
 
 use crate::label::Label;
 
@@ -91,6 +93,17 @@ pub fn blocks(
 /// what a disk, or a tool that copies it, gives for lost bytes. A sector that no copy gives becomes zeros here, too.
 fn merge_damaged(copies: &[PathBuf], range: &Range<u64>) -> Vec<u8> {
     let files = Vec::from_iter(copies.iter().flat_map(File::open));
+    // The kernel reads many sectors as one large page, which fails as a whole. So let it forget such pages, and read no more than it
+    // is asked for. If it ignores the advice, more bytes are lost.
+    for file in &files {
+        let _ = fadvise(
+            file,
+            range.start,
+            NonZero::new(BLOCK_BYTES),
+            Advice::DontNeed,
+        );
+        let _ = fadvise(file, 0, None, Advice::Random);
+    }
     let mut block = Vec::new();
     for begin in range.clone().step_by(SECTOR_BYTES) {
         let read = |file: &File| {
