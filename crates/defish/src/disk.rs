@@ -414,10 +414,12 @@ impl Disk {
         // A write gives the file today's date. If that could not be undone, the copy would count as checked after a restart.
         file.set_modified(SystemTime::UNIX_EPOCH)?;
         let is_at_end = piece == Piece::Label || (bytes.len() as u64) < BLOCK_BYTES;
+        let is_bad_sector = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::IO);
+        let is_end_unreadable = || label_of(&self.path(id)).is_err();
         match file.write_all_at(bytes, at) {
             // The last block and the label share a page, which the kernel must read to change only one of them. If the disk cannot
             // read it, the file gets a new end. The check that repairs the last block then also writes the label.
-            Err(error) if is_at_end && Errno::from_io_error(&error) == Some(Errno::IO) => {
+            Err(error) if is_at_end && is_bad_sector(&error) && is_end_unreadable() => {
                 file.set_len(at)?;
                 file.write_all_at(bytes, at)?;
             }
@@ -597,7 +599,10 @@ fn unread_for(checked: SystemTime, now: SystemTime) -> Duration {
 /// the log cannot make a file either. Therefore the share of free bytes is at most that of free inodes.
 fn room_of(about: &StatVfs) -> (u64, u64) {
     // What is reserved for others is no room for this store.
-    let all = about.f_blocks.saturating_sub(about.f_bfree) + about.f_bavail;
+    let all = about
+        .f_blocks
+        .saturating_sub(about.f_bfree)
+        .saturating_add(about.f_bavail);
     // Some file systems have no limit of inodes, and say 0.
     let by_inodes = u128::from(all) * u128::from(about.f_favail);
     let by_inodes = by_inodes.checked_div(about.f_files.into());

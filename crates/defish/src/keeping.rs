@@ -142,12 +142,16 @@ impl Node {
                 false
             }
             Job::Check(id, part) => {
+                let is_other_holder = |it: &Store| it.id != self.disk.id && part.is_on(it.id);
+                // The last copy may be good only in memory, and is worth offering even then.
+                if part.damaged || !reachable.iter().any(is_other_holder) {
+                    return self.check(id, part, reachable, is_slow).await;
+                }
                 self.on_disk(Disk::drop_cached, id).await;
-                // A copy that the log does not count is offered after its check, so it must be durable. Only the last one need not be.
-                let is_last = part.damaged || !reachable.iter().any(|it| part.is_on(it.id));
-                let needs_sync = !part.is_on(self.disk.id) && !is_last;
+                // A copy that the log does not count is offered after its check, so it must be durable.
+                let is_counted = part.is_on(self.disk.id);
                 self.check(id, part, reachable, is_slow).await
-                    && (!needs_sync || self.on_disk(Disk::sync_copy, id).await)
+                    && (is_counted || self.on_disk(Disk::sync_copy, id).await)
             }
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
@@ -221,10 +225,8 @@ impl Node {
         let (known, mut substitute) = (self.index.stores().await?, None);
         let holders = self.in_reading_order(&part.holders).into_iter();
         for store in holders.filter_map(|id| known.iter().find(|it| it.id == id)) {
-            let begun = Instant::now();
-            let label = self.peers.label(&store.address, id).await;
-            self.note_if_slow(store.id, begun);
-            if let Ok(label) = label
+            let _timer = self.time_read(store.id);
+            if let Ok(label) = self.peers.label(&store.address, id).await
                 && label.is_of(part.size, &part.checksums)
             {
                 match label.bucket == RENAMED {

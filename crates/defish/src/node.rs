@@ -72,10 +72,12 @@ impl Node {
         holders
     }
 
-    /// Remembers it if a store was slow with a read that has begun at this time.
-    pub fn note_if_slow(&self, store: u64, begun: Instant) {
-        if begun.elapsed() >= SLOW_READ {
-            locked(&self.failures).slow.insert(store, Instant::now());
+    /// Call this before a read from a store, and drop the result after it.
+    pub fn time_read(&self, store: u64) -> ReadTimer<'_> {
+        ReadTimer {
+            failures: &self.failures,
+            store,
+            begun: Instant::now(),
         }
     }
 
@@ -141,6 +143,24 @@ impl Node {
     /// earlier version answers it with no.
     pub async fn serves_clients(&self, address: &str) -> bool {
         self.peers.read(address, 0, 0, 0).await.is_ok()
+    }
+}
+
+/// Remembers a store as slow if it is dropped late. That also happens if the client gives up first: its next attempt then asks another
+/// store.
+pub struct ReadTimer<'n> {
+    failures: &'n Mutex<Failures>,
+    store: u64,
+    begun: Instant,
+}
+
+impl Drop for ReadTimer<'_> {
+    fn drop(&mut self) {
+        if self.begun.elapsed() >= SLOW_READ {
+            locked(self.failures)
+                .slow
+                .insert(self.store, Instant::now());
+        }
     }
 }
 

@@ -32,7 +32,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a store may be silent, before its answer or within it. Then another one is asked.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long the bytes of one answer may flow. With [`TRANSFERS`] downloads on a link of 100 Mbit/s, a block needs 21 s.
+/// How long the bytes of one answer may flow. With [`TRANSFERS`] downloads on a link of 100 Mbit/s, a block needs 43 s.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The kernel gives up a connection on which the other machine has taken nothing for so long: it has lost its power, its cable or its

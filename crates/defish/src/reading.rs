@@ -130,7 +130,7 @@ impl Node {
         let (disk, mut failures) = (&self.disk, Vec::new());
         let stores = self.index.stores().await?;
         for holder in self.in_reading_order(&part.holders) {
-            let begun = std::time::Instant::now();
+            let timer = self.time_read(holder);
             let store = stores.iter().find(|it| it.id == holder);
             let read = if holder == disk.id {
                 let read = disk.read_soon(id, begin, length).await;
@@ -140,7 +140,7 @@ impl Node {
             } else {
                 Err(anyhow!("store {holder:x} is not in the list of stores"))
             };
-            self.note_if_slow(holder, begun);
+            drop(timer);
             match read {
                 Ok(block) if is_good(&block) => return Ok(block),
                 Ok(_) => {

@@ -4,11 +4,13 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
+use crate::clients::new_key;
 use crate::cluster::Process;
 use crate::disk::NodeDisk;
 use crate::files::{Files, SOON, defish, have_copies};
+use crate::s3::{Client, Request};
 
 fn is_called_full(files: &Files, node: &str) -> bool {
     let warning = format!("LOOK: the disk of {node}");
@@ -163,6 +165,30 @@ fn a_download_leaves_a_slow_disk_for_another_holder() {
     files.says(3, &["get", "photos/film", &here]);
     let count = std::fs::read(slow_disk).unwrap().len();
     assert!((1..BLOCKS).contains(&count), "{count}");
+}
+
+#[test]
+fn a_client_that_gives_up_on_a_slow_disk_gets_another_holder_next_time() {
+    let (files, slow_disk) = with_bad_third_disk("slow_disk", "SLOW_DISK");
+    let here = files.file("here");
+    std::fs::write(&here, vec![7; 1 << 20]).unwrap();
+    files.says(1, &["put", &here, "photos/film"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    let (at, key) = ((files.cluster.node(3).ip, 6006).into(), new_key(&files, 3));
+    std::fs::write(&slow_disk, "").unwrap();
+    // The disk needs two seconds.
+    let mut client = Client::new(at, key, Duration::from_millis(1500));
+    files.cluster.eventually("it gets the file", SOON, |it| {
+        let get = Request {
+            method: "GET",
+            path: "/photos/film",
+            ..Request::default()
+        };
+        let answer = it.block_on(client.ask(get));
+        answer.ok().filter(|it| it.status == 200)
+    });
 }
 
 #[test]

@@ -29,8 +29,9 @@ const SMALL_XML_BYTES: u64 = 256 << 10;
 /// A larger answer to a list counts as a transfer. A full page with names of usual length is smaller.
 const SMALL_LIST_BYTES: u64 = 512 << 10;
 
-/// How long a transfer waits for its turn. The libraries of AWS wait a minute for an answer.
-const TURN_WAIT: Duration = Duration::from_secs(30);
+/// How long a transfer waits for its turn. Several libraries wait only 30 s for an answer. They must hear `SlowDown` before that, because
+/// they do not repeat a conditional write whose outcome they do not know.
+const TURN_WAIT: Duration = Duration::from_secs(20);
 
 /// A transfer whose client has neither sent nor read for so long gives its turn to one that waits.
 const STALL_MAX: Duration = Duration::from_secs(10);

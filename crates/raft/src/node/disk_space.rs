@@ -143,7 +143,10 @@ impl DiskSpace {
     pub fn log_room(&self, snapshot_bytes: u64, entry_bytes: u64) -> LogRoom {
         // The first and the last segment are only partly used.
         let by_limit = self.max_log_bytes.saturating_sub(2 * self.segment_bytes);
-        let by_disk = (self.log_bytes() + self.free_bytes()).saturating_sub(snapshot_bytes);
+        let by_disk = self
+            .log_bytes()
+            .saturating_add(self.free_bytes())
+            .saturating_sub(snapshot_bytes);
         LogRoom {
             bytes: by_limit.min(by_disk.max(MIN_LOG_ROOM_ON_DISK)),
             // `MaxEntryBytes` may be above the limit of the log, and an empty log must not count as full.
