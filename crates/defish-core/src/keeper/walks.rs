@@ -37,9 +37,16 @@ impl Keeper {
         } else {
             self.pace.walk
         };
-        // This store has a copy to repair, or may have missed an upload. One walk fails when it finds a copy gone, and the next makes
-        // it anew. If that fails too, the damage may be for good, and the pause doubles each time.
-        if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
+        // Since the last walk, a store that did not know of a loss may have taken the place of this one, and not that of the lost one.
+        let is_lost = |id: &u64| given_up.contains(id) || stores_now.get(id) != Some(&false);
+        let is_copy_lost = index
+            .held
+            .keys()
+            .any(|it| is_lost(it) && !self.holds_nothing(*it));
+        let needs_holders = is_copy_lost || index.lacking_holders() > 0;
+        // This store has a copy to repair, or may have to make one. One walk fails when it finds a copy gone, and the next makes it
+        // anew. If that fails too, the damage may be for good, and the pause doubles each time.
+        if self.has_damage || (needs_holders && !holds_all) {
             let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
             pause = pause.min(self.pace.walk_if_holders_lack(index) * factor);
         }

@@ -1010,3 +1010,27 @@ fn a_store_that_has_missed_an_upload_copies_it_within_minutes() {
         assert_eq!((world.good(id), world.verdict()), (3, Ok(())));
     }
 }
+
+/// The new store may not know yet that the third one is lost. Then it replaces a holder that runs, after that one has ended its walk.
+#[test]
+fn a_store_that_joins_does_not_delay_a_repair() {
+    for seed in 0..60 {
+        let mut world = World::new(3, seed);
+        for tag in 0..20 {
+            world.put(&tag.to_string(), tag);
+        }
+        world.pass(MINUTE, 3);
+        world.crash(2);
+        world.pass(MINUTE, seed as usize % 3 * 8);
+        let new = world.join();
+        (0..seed / 3 % 10 * 2).for_each(|_| world.step(new));
+        if seed < 30 {
+            let (store, going) = (world.nodes[2].disk.mark, Going::Leaves.into());
+            world.order(0, Order::StoreGoes(StoreGoes { store, going }));
+        }
+        world.pass(MINUTE, 15);
+        let held = crate::index_of(&world.state).held;
+        assert_eq!(held.get(&world.nodes[2].disk.mark), None, "seed {seed}");
+        assert_eq!(world.verdict(), Ok(()), "seed {seed}");
+    }
+}
