@@ -235,8 +235,8 @@ impl Replication {
         if chosen.len() < needed {
             return Err(s3_error!(
                 ServiceUnavailable,
-                "each file needs {needed} nodes whose disks are less than {FULL_FOR_UPLOADS} % full, and the cluster has {}. \
-                 Nothing was stored: delete files, or add a node. `defish status` shows the disks",
+                "too few nodes have a disk that works, and is less than {FULL_FOR_UPLOADS} % full: the cluster has {}, and a file needs \
+                 {needed}. Nothing was stored: `defish status` says what to do",
                 chosen.len()
             ));
         }
