@@ -7,6 +7,7 @@ mod dice;
 mod index;
 mod placing;
 mod random;
+mod repairs;
 pub mod rules;
 mod schedules;
 mod world;

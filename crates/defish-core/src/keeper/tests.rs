@@ -412,6 +412,23 @@ fn a_drained_store_that_still_runs_does_not_keep_the_others_walking() {
 }
 
 #[test]
+fn a_store_that_only_this_one_misses_brings_no_early_walk() {
+    let minutes = [1, 4].map(|missed_by| {
+        let mut keeper = keeper_among(1, [1000; 4]);
+        for witness in &mut keeper.around.stores[..missed_by] {
+            witness.missing = vec![5];
+        }
+        keeper.around.index.held = [(5, 9)].into();
+        keeper.missing = [(5, Duration::ZERO)].into();
+        keeper.pace.gone = Duration::ZERO;
+        keeper.begin_walk_if_due(Duration::ZERO);
+        keeper.page_from = None;
+        minutes_until_walk(&mut keeper)
+    });
+    assert_eq!(minutes, [60, 1]);
+}
+
+#[test]
 fn damage_that_a_reader_finds_brings_one_early_walk() {
     let mut keeper = keeper_that_has_missed_a_part();
     keeper.around.index.on_two = 0;

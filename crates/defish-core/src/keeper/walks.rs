@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{mem, time::Duration};
 
-use super::{Keeper, Shortage, Task};
+use super::{Around, Keeper, Shortage, Task, is_away};
 use crate::limits::{COPIES, RECORDS};
 
 impl Keeper {
@@ -34,19 +34,15 @@ impl Keeper {
         } else if self.last_shortage.to_replace > 0 {
             // A copy that fails again and again is tried less and less often.
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
+        } else if !holds_all && self.is_any_copy_lost() {
+            // Since the last walk, a store that did not know of the loss may have taken the place of this one, and not of the lost one.
+            self.pace.walk_if_holders_lack(index)
         } else {
             self.pace.walk
         };
-        // Since the last walk, a store that did not know of a loss may have taken the place of this one, and not that of the lost one.
-        let is_lost = |id: &u64| given_up.contains(id) || stores_now.get(id) != Some(&false);
-        let is_copy_lost = index
-            .held
-            .keys()
-            .any(|it| is_lost(it) && !self.holds_nothing(*it));
-        let needs_holders = is_copy_lost || index.lacking_holders() > 0;
-        // This store has a copy to repair, or may have to make one. One walk fails when it finds a copy gone, and the next makes it
-        // anew. If that fails too, the damage may be for good, and the pause doubles each time.
-        if self.has_damage || (needs_holders && !holds_all) {
+        // This store has a copy to repair, or may have missed an upload. One walk fails when it finds a copy gone, and the next makes
+        // it anew. If that fails too, the damage may be for good, and the pause doubles each time.
+        if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
             let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
             pause = pause.min(self.pace.walk_if_holders_lack(index) * factor);
         }
@@ -67,6 +63,17 @@ impl Keeper {
             self.begin_walk(COPIES);
         }
         (self.given_up, self.known_stores) = (given_up, stores_now);
+    }
+
+    /// Whether the log counts copies on a store that leaves, is off the list, or is given up. One that most others reach does not
+    /// count: with a firewall between two stores, each would replace the other in every walk.
+    fn is_any_copy_lost(&self) -> bool {
+        let Around { stores, index, .. } = &self.around;
+        let witnesses = Vec::from_iter(stores.iter().filter(|it| self.can_reach(it.id)));
+        let stays = |id: u64| stores.iter().any(|it| it.id == id && !it.leaving);
+        let is_gone = |id: u64| self.given_up.contains(&id) && is_away(id, &witnesses);
+        let mut holders = index.held.keys().filter(|id| !self.holds_nothing(**id));
+        holders.any(|id| !stays(*id) || is_gone(*id))
     }
 
     pub(super) fn begin_walk(&mut self, max_reachable_holders: usize) {

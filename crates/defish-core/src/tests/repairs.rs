@@ -1,0 +1,77 @@
+//! Random worlds that look at the time: whatever an operator does meanwhile, all files have their copies again within minutes.
+
+use std::time::Duration;
+
+use super::world::{DISK, Disk, HOUR, MINUTE, World};
+use crate::limits::COPIES;
+use crate::model::{Going, Order, Question, Reply, StoreGoes};
+
+const FILES: u32 = 20;
+
+/// The wait for a store that is gone, and a few walks.
+const MINUTES_MAX: usize = 16;
+
+/// Lets one thing happen to the node `at`. Only one store is lost in each world: the others wait an hour for several.
+fn disturb(world: &mut World, at: usize, may_lose: &mut bool) {
+    let store = world.nodes[at].disk.mark;
+    let set = |going: Going| {
+        let going = going.into();
+        Order::StoreGoes(StoreGoes { store, going })
+    };
+    match world.dice.below(9) {
+        0 => drop(world.join()),
+        1 if std::mem::take(may_lose) => world.crash(at),
+        2 if std::mem::take(may_lose) => {
+            world.nodes[at].disk = Disk::default();
+            world.start(at);
+        }
+        3 => drop(world.order(0, set(Going::Leaves))),
+        4 => drop(world.order(0, set(Going::Stays))),
+        5 => world.start(at),
+        6 => world.nodes[at].filler = DISK / 100 * 85,
+        _ => {
+            let minutes = world.dice.below(12);
+            world.pass(MINUTE, minutes);
+        }
+    }
+}
+
+/// The stores that run, and do not leave.
+fn staying(world: &World) -> Vec<u64> {
+    let Reply::Stores(listed) = world.ask(Question::Stores(())) else {
+        panic!("no stores");
+    };
+    let runs = |id: &u64| world.nodes.iter().any(|it| it.up && it.disk.mark == *id);
+    let listed = listed.stores.iter().filter(|it| !it.leaving);
+    listed.map(|it| it.id).filter(runs).collect()
+}
+
+#[test]
+fn no_repair_stands_still() {
+    for seed in 0..500 {
+        let (mut world, mut may_lose) = (World::new(3 + seed as usize % 4, seed), true);
+        (0..FILES).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
+        world.pass(HOUR, 2);
+        for _ in 0..6 {
+            let at = world.dice.below(world.nodes.len());
+            disturb(&mut world, at, &mut may_lose);
+            // So the next event finds the keepers in the middle of their walks.
+            for _ in 0..world.dice.below(60) {
+                world.now += Duration::from_millis(300);
+                let at = world.dice.below(world.nodes.len());
+                world.step(at);
+            }
+        }
+        world.nodes.iter_mut().for_each(|it| it.filler = 0);
+        while staying(&world).len() < COPIES {
+            world.join();
+        }
+        let is_whole = (0..MINUTES_MAX).any(|_| {
+            world.pass(MINUTE, 1);
+            let held = crate::index_of(&world.state).held;
+            let copies: u64 = staying(&world).iter().filter_map(|it| held.get(it)).sum();
+            copies == u64::from(FILES) * COPIES as u64
+        });
+        assert_eq!((is_whole, world.verdict()), (true, Ok(())), "seed {seed}");
+    }
+}
