@@ -131,10 +131,10 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 "if you have the disk of {node}, keep it: {doubt}"
             ));
         }
-        let warning = "If it runs in this cluster again, it takes files again";
         return Ok(writeln!(
             stdout(),
-            "{node} is off the list of stores. {warning}"
+            "{node} is off the list of stores. If it runs in this cluster again, it takes files again. If `raft-client status` still \
+             lists a machine that is gone, run `raft-client leave` for it: with its vote, the cluster survives one failure less"
         )?);
     }
     if let Some(doubt) = doubts.first() {
@@ -142,11 +142,10 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             "{node} takes no more files, but keep its disk, and let it run. Solve this problem, and run this command again: {doubt}"
         );
     }
-    // "The log" is the Raft cluster: the node is still a member of that.
     writeln!(
         stdout(),
-        "{node} holds nothing any more: stop it. `raft-client leave {node}` takes it out of the log, too. Run `defish leave {node}` \
-         again when `defish status` tells you to"
+        "{node} holds nothing any more: run `raft-client leave {node}`, and then stop it. Run `defish leave {node}` again \
+         when `defish status` tells you to"
     )?;
     Ok(())
 }
