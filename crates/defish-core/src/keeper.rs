@@ -70,6 +70,8 @@ pub struct Keeper {
     given_up: BTreeSet<u64>,
     /// The stores of the log, and whether they leave.
     known_stores: BTreeMap<u64, bool>,
+    /// When `given_up` or `known_stores` last changed.
+    stores_changed: Duration,
     /// The disk comes from another cluster, or from before the state was restored. What it had when this store started is moved aside
     /// where the log does not want it, and not deleted. False when all of that is decided.
     is_foreign_disk: bool,

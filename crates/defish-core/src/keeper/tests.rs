@@ -429,6 +429,28 @@ fn a_store_that_only_this_one_misses_brings_no_early_walk() {
 }
 
 #[test]
+fn a_lost_copy_that_nobody_can_replace_brings_fewer_and_fewer_early_walks() {
+    let mut keeper = keeper_among(1, [1000; 4]);
+    keeper.around.index.held = [(99, 3)].into();
+    let walks_in_hour = |keeper: &mut Keeper, hour: u64| {
+        let walks = |minute: &u64| {
+            let now = Duration::from_mins(hour * 60 + minute);
+            keeper.begin_walk_if_due(now);
+            let has_begun = keeper.page_from.take().is_some();
+            if has_begun {
+                keeper.walk_ended = now;
+            }
+            has_begun
+        };
+        (0..60).filter(walks).count()
+    };
+    let walks = [0, 1, 2, 3, 4, 5].map(|hour| walks_in_hour(&mut keeper, hour));
+    assert_eq!(walks, [15, 4, 1, 2, 1, 1]);
+    keeper.around.stores.pop();
+    assert_eq!(walks_in_hour(&mut keeper, 6), 15, "the stores have changed");
+}
+
+#[test]
 fn damage_that_a_reader_finds_brings_one_early_walk() {
     let mut keeper = keeper_that_has_missed_a_part();
     keeper.around.index.on_two = 0;

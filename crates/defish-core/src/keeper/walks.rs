@@ -18,6 +18,30 @@ impl Keeper {
         let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
+        let is_walking = self.page_from.is_some();
+        let has_lost_a_store = !given_up.is_subset(&self.given_up);
+        // A store that was given up and is back may have the only copy of a part.
+        let have_stores_changed = stores_now != self.known_stores || given_up != self.given_up;
+        if have_stores_changed {
+            (self.short_since, self.stores_changed) = (now, now);
+        }
+        if has_lost_a_store {
+            // Copies were lost. Repair the parts with a single copy first.
+            self.begin_walk(1);
+        } else if is_walking && have_stores_changed {
+            // Parts that were scanned already may belong on other stores now, so restart the walk with its present limit.
+            self.begin_walk(self.max_reachable_holders);
+        } else if !is_walking
+            && (have_stores_changed || now >= self.walk_ended + self.pause_between_walks())
+        {
+            self.begin_walk(COPIES);
+        }
+        (self.given_up, self.known_stores) = (given_up, stores_now);
+    }
+
+    /// How long the keeper waits after a walk, if the stores do not change.
+    fn pause_between_walks(&self) -> Duration {
+        let Around { stores, index, .. } = &self.around;
         // When all copies of a store are taken over, only that store has work left: it deletes them.
         let mut leaving = stores
             .iter()
@@ -27,7 +51,6 @@ impl Keeper {
         // walk frees the space of deleted files), while the last walk has left jobs, or while lost copies are not replaced.
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
-        let index = &self.around.index;
         let holds_all = index.held.get(&self.store) == Some(&index.parts());
         let mut pause = if is_draining || is_disk_full || self.are_jobs_left {
             brief
@@ -36,7 +59,9 @@ impl Keeper {
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
         } else if !holds_all && self.is_any_copy_lost() {
             // Since the last walk, a store that did not know of the loss may have taken the place of this one, and not of the lost one.
-            self.pace.walk_if_holders_lack(index)
+            // But a lost copy can stay for ever, if its part has no other good one. So this pause grows, too.
+            let unchanged_for = self.walk_ended.saturating_sub(self.stores_changed);
+            (unchanged_for / 4).clamp(self.pace.walk_if_holders_lack(index), self.pace.walk)
         } else {
             self.pace.walk
         };
@@ -46,23 +71,7 @@ impl Keeper {
             let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
             pause = pause.min(self.pace.walk_if_holders_lack(index) * factor);
         }
-        let is_walking = self.page_from.is_some();
-        let has_lost_a_store = !given_up.is_subset(&self.given_up);
-        // A store that was given up and is back may have the only copy of a part.
-        let have_stores_changed = stores_now != self.known_stores || given_up != self.given_up;
-        if have_stores_changed {
-            self.short_since = now;
-        }
-        if has_lost_a_store {
-            // Copies were lost. Repair the parts with a single copy first.
-            self.begin_walk(1);
-        } else if is_walking && have_stores_changed {
-            // Parts that were scanned already may belong on other stores now, so restart the walk with its present limit.
-            self.begin_walk(self.max_reachable_holders);
-        } else if !is_walking && (have_stores_changed || now >= self.walk_ended + pause) {
-            self.begin_walk(COPIES);
-        }
-        (self.given_up, self.known_stores) = (given_up, stores_now);
+        pause
     }
 
     /// Whether the log counts copies on a store that leaves, is off the list, or is given up. One that most others reach does not
