@@ -379,10 +379,12 @@ impl Disk {
     /// # Errors
     /// The part may be only in memory, as on a disk that the kernel has made read-only because of an error.
     pub fn sync_copy(&self, id: u64) -> io::Result<()> {
-        let (path, file) = (self.path(id), File::open(self.path(id))?);
-        let sync_name = |()| File::open(self.folder.join("parts"))?.sync_all();
-        let synced = file.sync_all().and_then(sync_name);
-        synced.inspect_err(|error| self.log_failure("sync the copy", &path, error))
+        let (path, sync) = (self.path(id), |path: &Path| File::open(path)?.sync_all());
+        match sync(&path).and_then(|()| sync(&self.folder.join("parts"))) {
+            // The check that follows notices that the file is gone, and takes it off the list.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            synced => synced.inspect_err(|error| self.log_failure("sync the copy", &path, error)),
+        }
     }
 
     /// Remembers that a part was read whole and is good.
@@ -765,6 +767,7 @@ mod tests {
             disk.take_new_damage()
         });
         assert_eq!(heard, [true, true, false, false]);
+        assert!(disk.sync_copy(2).is_ok(), "or its check would never run");
     }
 
     #[tokio::test]

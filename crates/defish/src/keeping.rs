@@ -147,11 +147,13 @@ impl Node {
                 if part.damaged || !reachable.iter().any(is_other_holder) {
                     return self.check(id, part, reachable, is_slow).await;
                 }
+                // A copy that the log does not count is offered after its check, so it must be durable. The sync comes first: a disk that
+                // refuses it would otherwise be read in vain in every walk.
+                if !part.is_on(self.disk.id) && !self.on_disk(Disk::sync_copy, id).await {
+                    return false;
+                }
                 self.on_disk(Disk::drop_cached, id).await;
-                // A copy that the log does not count is offered after its check, so it must be durable.
-                let is_counted = part.is_on(self.disk.id);
                 self.check(id, part, reachable, is_slow).await
-                    && (is_counted || self.on_disk(Disk::sync_copy, id).await)
             }
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,

@@ -277,7 +277,10 @@ fn a_copy_whose_name_cannot_be_synced_does_not_count() {
     files.says(1, &["put", &here, "photos/cat.jpg"]);
     let good = files.cluster.data(1).join("files/parts").read_dir();
     let good = good.unwrap().next().unwrap().unwrap();
-    std::fs::copy(good.path(), parts.join(good.file_name())).unwrap();
+    let copy = parts.join(good.file_name());
+    std::fs::copy(good.path(), &copy).unwrap();
+    let last_check = || copy.metadata().unwrap().modified().unwrap();
+    let before = last_check();
     std::fs::write(&failing, "").unwrap();
     files.cluster.start_process(3, Process::StateMachine);
     files.cluster.eventually("its log says why", SOON, |it| {
@@ -285,6 +288,7 @@ fn a_copy_whose_name_cannot_be_synced_does_not_count() {
         log.contains("cannot sync the copy").then_some(())
     });
     assert!(!files.says(1, &["ls", "photos/cat.jpg"]).contains("n3"));
+    assert_eq!(last_check(), before, "the failing disk was read in vain");
 }
 
 #[test]
