@@ -48,7 +48,7 @@ impl Keeper {
             .filter(|it| it.leaving && self.can_reach(it.id));
         let is_draining = leaving.any(|it| it.id == self.store || !self.holds_nothing(it.id));
         // Pause only briefly between walks while a store is being drained (an operator waits for that), while this disk is full (a
-        // walk frees the space of deleted files), while the last walk has left jobs, or while lost copies are not replaced.
+        // walk frees the space of deleted files), or while the last walk has left jobs.
         let is_disk_full = !self.has_room(0) || self.room_wanted() > 0;
         let brief = self.pace.report.min(self.pace.walk);
         let holds_all = index.held.get(&self.store) == Some(&index.parts());
@@ -59,7 +59,7 @@ impl Keeper {
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
         } else if !holds_all && self.is_any_copy_lost() {
             // Since the last walk, a store that did not know of the loss may have taken the place of this one, and not of the lost one.
-            // But a lost copy can stay for ever, if its part has no other good one. So this pause grows, too.
+            // But the index lists a lost holder for ever if the part has no other good copy. So this pause grows, too.
             let unchanged_for = self.walk_ended.saturating_sub(self.stores_changed);
             (unchanged_for / 4).clamp(self.pace.walk_if_holders_lack(index), self.pace.walk)
         } else {
@@ -74,8 +74,8 @@ impl Keeper {
         pause
     }
 
-    /// Whether the log counts copies on a store that leaves, is off the list, or is given up. One that most others reach does not
-    /// count: with a firewall between two stores, each would replace the other in every walk.
+    /// Whether the log counts copies on a store that leaves, is off the list, or is given up. A given-up store counts only if most
+    /// others miss it, too: with a firewall between two stores, each would replace the other in every walk.
     fn is_any_copy_lost(&self) -> bool {
         let Around { stores, index, .. } = &self.around;
         let witnesses = Vec::from_iter(stores.iter().filter(|it| self.can_reach(it.id)));
