@@ -13,7 +13,7 @@
 mod arriving;
 mod syncing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, IoSliceMut, Write as _};
@@ -106,6 +106,8 @@ pub struct Disk {
     ids: Mutex<Ids>,
     /// Those that have come since somebody asked.
     arrived: Mutex<Vec<u64>>,
+    /// The parts whose date [`Disk::note_suspect`] is writing now.
+    marking: Mutex<BTreeSet<u64>>,
     /// See [`Disk::take_new_damage`].
     has_new_damage: AtomicBool,
     /// When the disk has last refused a part.
@@ -169,6 +171,7 @@ impl Disk {
             ids: Mutex::new(ids),
             // The ids of new parts, for the repair task.
             arrived: Mutex::default(),
+            marking: Mutex::default(),
             has_new_damage: AtomicBool::default(),
             probe: Probe::start(folder.join("mark")),
             to_store,
@@ -400,7 +403,12 @@ impl Disk {
     /// # Errors
     /// When its file is gone.
     pub fn note_suspect(&self, id: u64) -> io::Result<()> {
+        // On a frozen disk, the readers of one bad part would otherwise block all threads.
+        if !locked(&self.marking).insert(id) {
+            return Ok(());
+        }
         let noted = self.set_date(id, SystemTime::UNIX_EPOCH);
+        locked(&self.marking).remove(&id);
         // Also if its file is gone: a walk notices that without a date.
         let is_here = locked(&self.ids).contains_key(&id);
         self.has_new_damage.fetch_or(is_here, Relaxed);
@@ -768,6 +776,22 @@ mod tests {
         });
         assert_eq!(heard, [true, true, false, false]);
         assert!(disk.sync_copy(2).is_ok(), "or its check would never run");
+    }
+
+    #[tokio::test]
+    async fn only_one_reader_waits_for_a_frozen_disk_to_mark_a_part() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        store(&disk, 1, b"meow").await.unwrap();
+        // To open a named pipe waits until its other end is open.
+        fs::remove_file(disk.path(1)).unwrap();
+        rustix::fs::mkfifoat(CWD, disk.path(1), Mode::RWXU).unwrap();
+        let readers = [(); 2].map(|()| Box::pin(disk.run(|it| it.note_suspect(1))));
+        let one = timeout(READ_DEADLINE, futures_util::future::select_all(readers)).await;
+        let _other_end = File::options().read(true).write(true).open(disk.path(1));
+        let (_, _, mut waiting) = one.expect("both wait");
+        waiting.remove(0).await.unwrap();
+        assert!(disk.take_new_damage() && locked(&disk.marking).is_empty());
     }
 
     #[tokio::test]
