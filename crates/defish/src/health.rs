@@ -12,17 +12,17 @@ pub const UNREADABLE: &str = "some files may have no copy on a node that answers
     disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away \
     and their disks are lost, run `defish leave` for each of these nodes. If no node is away, some have started without their folder \
     `files`: stop them, mount their disks, and start them. If the disks are lost, `defish ls --damaged` names the files: write them \
-    again. Before you delete one, see \"Damaged files\" in the guide of DeFiSh";
+    again. Before you delete one, see \"Damaged files\" in crates/defish/RESCUE.md";
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
     write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. If `defish get` \
     still fails an hour later, do not delete the file yet: run `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` on every node. \
-    Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in the guide of DeFiSh";
+    Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in crates/defish/RESCUE.md";
 
 /// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
 const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files that the log does not know. If the logs were lost, keep \
-    the disks, and restore a snapshot or run `defish rescue`: see \"Restore\" in the guide of DeFiSh. If nobody needs these files, \
+    the disks, and restore a snapshot or run `defish rescue`: see \"Restore\" in crates/defish/BACKUP.md. If nobody needs these files, \
     empty DATADIR/files/aside when the nodes have moved them there";
 
 /// Why a store with [`Store::has_aside`] must stay.

@@ -405,3 +405,25 @@ fn the_links_of_the_guides_lead_somewhere() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+/// A message that says `"Heading" in path/PAGE.md` names a heading that this page has.
+#[test]
+fn the_messages_name_headings_that_exist() {
+    let (mut code, mut count) = (String::new(), 0);
+    for name in crates() {
+        let folder = root().join("crates").join(name).join("src");
+        if folder.is_dir() {
+            sources(&folder, &mut code);
+        }
+    }
+    for file in guides() {
+        let page = fs::read_to_string(root().join(&file)).unwrap();
+        for (at, _) in code.match_indices(&format!("\\\" in {}", file.display())) {
+            let heading = code[..at].rsplit('"').next().unwrap();
+            let is_there = page.contains(&format!("# {heading}\n"));
+            assert!(is_there, "{} has no heading {heading:?}", file.display());
+            count += 1;
+        }
+    }
+    assert!(count > 0, "the messages have another form now");
+}

@@ -133,7 +133,7 @@ pub async fn download(reading: Reading) -> S3Result<Body> {
         Err(Err(error)) => {
             tracing::error!("a download was refused: {error:#}");
             let comfort = "A store that does not answer may still have a good copy: see `defish status`. \
-                If all answer, see \"Damaged files\" in the guide of DeFiSh";
+                If all answer, see \"Damaged files\" in crates/defish/RESCUE.md";
             Err(s3_error!(InternalError, "{error:#}. {comfort}"))
         }
     }

@@ -172,7 +172,7 @@ async fn write(Download { s3, path, answer }: Download<'_>, file: &mut File) -> 
     let mut checksum = promised_checksum(&head.headers);
     let (mut body, mut broke_at) = (body.into_data_stream(), None);
     let broke_off = "the download broke off, and the node's log may say why. If it happens again, the file may be damaged \
-        (see \"Damaged files\" in the guide of DeFiSh)";
+        (see \"Damaged files\" in crates/defish/RESCUE.md)";
     while let Some(piece) = timeout(SILENCE, body.next()).await.context(broke_off)? {
         let piece = match (piece, header("etag")) {
             (Ok(piece), _) => piece,
