@@ -403,7 +403,7 @@ impl Disk {
     /// # Errors
     /// When its file is gone.
     pub fn note_suspect(&self, id: u64) -> io::Result<()> {
-        // On a frozen disk, the readers of one bad part would otherwise block all threads.
+        // One writer of the date is enough. On a frozen disk that write hangs, and each reader of the part would block a thread.
         if !locked(&self.marking).insert(id) {
             return Ok(());
         }
@@ -775,7 +775,10 @@ mod tests {
             disk.take_new_damage()
         });
         assert_eq!(heard, [true, true, false, false]);
-        assert!(disk.sync_copy(2).is_ok(), "or its check would never run");
+        assert!(
+            disk.sync_copy(2).is_ok(),
+            "a lost file must not stop its check"
+        );
     }
 
     #[tokio::test]

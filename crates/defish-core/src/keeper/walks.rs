@@ -59,7 +59,7 @@ impl Keeper {
             (self.stuck_for() / 4).clamp(brief, self.pace.walk)
         } else if !holds_all && self.is_any_copy_lost() {
             // Since the last walk, a store that did not know of the loss may have taken the place of this one, and not of the lost one.
-            // But the index lists a lost holder for ever if the part has no other good copy. So this pause grows, too.
+            // The pause grows with time, because a lost holder stays in the index for ever if its part has no other good copy.
             let unchanged_for = self.walk_ended.saturating_sub(self.stores_changed);
             (unchanged_for / 4).clamp(self.pace.walk_if_holders_lack(index), self.pace.walk)
         } else {
