@@ -386,6 +386,8 @@ impl Disk {
         match sync(&path).and_then(|()| sync(&self.folder.join("parts"))) {
             // The check that follows notices that the file is gone, and takes it off the list.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            // A lack of file descriptors says nothing about the disk.
+            Err(error) if descriptors::are_short(&error) => Err(error),
             synced => synced.inspect_err(|error| self.log_failure("sync the copy", &path, error)),
         }
     }

@@ -142,24 +142,17 @@ impl Node {
                 false
             }
             Job::Check(id, part) => {
-                let is_other_holder = |it: &Store| it.id != self.disk.id && part.is_on(it.id);
-                // The last copy may be good only in memory, and is worth offering even then.
-                if part.damaged || !reachable.iter().any(is_other_holder) {
-                    return self.check(id, part, reachable, is_slow).await;
-                }
-                // A copy that the log does not count is offered after its check, so it must be durable. The sync comes first: a disk that
-                // refuses it would otherwise be read in vain in every walk.
-                if !part.is_on(self.disk.id) && !self.on_disk(Disk::sync_copy, id).await {
-                    return false;
-                }
-                self.on_disk(Disk::drop_cached, id).await;
-                self.check(id, part, reachable, is_slow).await
+                self.prepare_check(id, &part, reachable).await
+                    && self.check(id, part, reachable, is_slow).await
             }
             Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
             Job::Aside(id, part) => match (self.disk.run(move |it| it.label(id)).await, part) {
-                (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => true,
+                // The copy stays. `Job::CheckArrived` follows, and expects a synced copy.
+                (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => {
+                    self.prepare_check(id, &part, reachable).await
+                }
                 // It may be the last copy of a file, and the disk may answer next time.
                 (Err(error), Some(_)) if !matches!(error.kind(), InvalidData | NotFound) => false,
                 _ => self.on_disk(Disk::set_aside, id).await,
@@ -180,6 +173,24 @@ impl Node {
                 }
             },
         }
+    }
+
+    /// Prepares the check of a copy that this process has not just written, so that the check reads the disk and not the memory.
+    /// Returns false if the copy must not be offered to the log.
+    async fn prepare_check(&self, id: u64, part: &Part, reachable: &[Store]) -> bool {
+        let is_other_holder = |it: &Store| it.id != self.disk.id && part.is_on(it.id);
+        // The last copy may be good only in memory, and is worth offering even then.
+        if part.damaged || !reachable.iter().any(is_other_holder) {
+            return true;
+        }
+        // A copy that the log does not count is offered after its check, so it must be durable. The sync comes first: a disk that
+        // refuses it would otherwise be read in vain in every walk.
+        let sync = move |it: &Disk| it.sync_copy(id);
+        if !part.is_on(self.disk.id) && self.read_own(&mut 0, sync).await.is_err() {
+            return false;
+        }
+        self.on_disk(Disk::drop_cached, id).await;
+        true
     }
 
     /// Changes a part on this store's disk, and returns whether that has succeeded.
@@ -255,10 +266,8 @@ impl Node {
             let block = self.read_own(&mut retries, move |it| it.read(id, begin, length));
             match block.await {
                 Ok(block) if crc32c::crc32c(&block) == *sum => continue,
-                // Somebody has removed the file. When the disk knows that, too, the part is copied anew.
                 Err(error) if error.kind() == NotFound => {
-                    tracing::error!("check this disk: the file of part {id} is gone");
-                    self.on_disk(Disk::delete, id).await;
+                    self.forget_removed(id).await;
                     return false;
                 }
                 Err(error) => tracing::error!("check this disk: cannot read part {id}: {error}"),
@@ -302,7 +311,13 @@ impl Node {
         unrepaired == 0 && self.on_disk(Disk::note_good, id).await
     }
 
-    /// Reads from this store's disk for a check. A lack of file descriptors says nothing about the copy, so this function tries again,
+    /// Takes a part whose file somebody has removed off the list of this store, so that it is copied anew.
+    async fn forget_removed(&self, id: u64) {
+        tracing::error!("check this disk: the file of part {id} is gone");
+        self.on_disk(Disk::delete, id).await;
+    }
+
+    /// Reads or syncs a copy for a check. A lack of file descriptors says nothing about the copy, so this function tries again,
     /// and counts that in `retries`.
     async fn read_own<T: Send + 'static>(
         &self,

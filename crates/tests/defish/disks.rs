@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -261,34 +262,68 @@ fn a_store_starts_and_serves_its_copies_on_a_disk_that_refuses_every_sync() {
     assert!(is_called_full(&files, "n1"));
 }
 
-#[test]
-fn a_copy_whose_name_cannot_be_synced_does_not_count() {
-    let mut files = Files::new(3);
-    let (failing, here) = (files.file("bad-disk"), files.file("here"));
-    let parts = files.cluster.data(3).join("files/parts");
-    preload(&mut files, 3, "failing_sync");
-    let cluster = &mut files.cluster;
-    cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
-    cluster.set_for(3, "SYNCS_FAIL_OF", parts.to_str().unwrap());
-    files.start();
-    // The third store is left with a copy that the log does not know, as if it had ended after a failed sync.
+/// Stops the third store, and leaves it with a copy that the log does not know, as if it had ended after a failed sync. Returns the
+/// path of that copy.
+fn leave_unknown_copy(files: &mut Files) -> PathBuf {
     files.cluster.kill_process(3, Process::StateMachine);
+    let here = files.file("here");
     std::fs::write(&here, [7; 5000]).unwrap();
     files.says(1, &["put", &here, "photos/cat.jpg"]);
-    let good = files.cluster.data(1).join("files/parts").read_dir();
-    let good = good.unwrap().next().unwrap().unwrap();
-    let copy = parts.join(good.file_name());
+    let [from, to] = [1, 3].map(|node| files.cluster.data(node).join("files/parts"));
+    let good = from.read_dir().unwrap().next().unwrap().unwrap();
+    let copy = to.join(good.file_name());
     std::fs::copy(good.path(), &copy).unwrap();
+    copy
+}
+
+/// Starts the third store while each sync of `unsynced` fails, and checks that it does not offer its `copy`.
+fn assert_not_offered(files: &mut Files, copy: &Path, unsynced: &Path) {
+    let failing = files.file("bad-disk");
+    std::fs::write(&failing, "").unwrap();
+    preload(files, 3, "failing_sync");
+    let cluster = &mut files.cluster;
+    cluster.set_for(3, "SYNCS_FAIL_WHILE", &failing);
+    cluster.set_for(3, "SYNCS_FAIL_OF", unsynced.to_str().unwrap());
     let last_check = || copy.metadata().unwrap().modified().unwrap();
     let before = last_check();
-    std::fs::write(&failing, "").unwrap();
-    files.cluster.start_process(3, Process::StateMachine);
-    files.cluster.eventually("its log says why", SOON, |it| {
+    cluster.start_process(3, Process::StateMachine);
+    cluster.eventually("its log says why", SOON, |it| {
         let log = it.log(3, Process::StateMachine);
         log.contains("cannot sync the copy").then_some(())
     });
     assert!(!files.says(1, &["ls", "photos/cat.jpg"]).contains("n3"));
     assert_eq!(last_check(), before, "the failing disk was read in vain");
+}
+
+#[test]
+fn a_copy_whose_name_cannot_be_synced_does_not_count() {
+    let mut files = Files::started(3);
+    let copy = leave_unknown_copy(&mut files);
+    assert_not_offered(&mut files, &copy, copy.parent().unwrap());
+}
+
+#[test]
+fn a_copy_that_cannot_be_synced_does_not_count_after_a_restore() {
+    let mut files = Files::started(3);
+    let copy = leave_unknown_copy(&mut files);
+    // After a restore, the mark has the id of the store, and that of another cluster.
+    let mark = files.cluster.data(3).join("files/mark");
+    let ids = std::fs::read_to_string(&mark).unwrap();
+    std::fs::write(&mark, format!("{} abcd", &ids[..16])).unwrap();
+    assert_not_offered(&mut files, &copy, &copy);
+}
+
+#[test]
+fn a_short_lack_of_file_descriptors_is_not_blamed_on_the_disk() {
+    let mut files = Files::started(3);
+    leave_unknown_copy(&mut files);
+    preload(&mut files, 3, "no_descriptors");
+    files.cluster.start_process(3, Process::StateMachine);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    let log = files.cluster.log(3, Process::StateMachine);
+    assert!(!log.contains("check this disk"), "{log}");
 }
 
 #[test]

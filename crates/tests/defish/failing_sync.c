@@ -1,4 +1,4 @@
-// For LD_PRELOAD: the sync of an arriving part fails, while the file that SYNCS_FAIL_WHILE names exists. So does that of the folder
+// For LD_PRELOAD: the sync of an arriving part fails, while the file that SYNCS_FAIL_WHILE names exists. So does that of the path
 // SYNCS_FAIL_OF, and of everything in the folder SYNCS_FAIL_IN and of that folder, if these variables are set.
 
 #include <errno.h>
@@ -11,7 +11,7 @@
 int fsync(int descriptor) {
     char link[64], path[4096] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", descriptor);
-    int is_part = readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/files/incoming/");
+    int is_part = readlink(link, path, sizeof path - 1) > 0 && strstr(path, "/files/incoming/") && !strstr(path, "/incoming/mark");
     int is_named = getenv("SYNCS_FAIL_OF") && strcmp(path, getenv("SYNCS_FAIL_OF")) == 0;
     int is_inside = getenv("SYNCS_FAIL_IN") && strstr(path, getenv("SYNCS_FAIL_IN")) == path;
     if ((is_part || is_named || is_inside) && access(getenv("SYNCS_FAIL_WHILE"), F_OK) == 0) {
