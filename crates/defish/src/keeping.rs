@@ -286,6 +286,11 @@ impl Node {
         }
         // Readers do not need the label, so the copy is good without it.
         let label = self.read_own(&mut retries, move |it| it.label(id)).await;
+        // An empty part has no blocks, so this is the first read of its file.
+        if matches!(&label, Err(it) if it.kind() == NotFound) {
+            self.forget_removed(id).await;
+            return false;
+        }
         let is_damaged = matches!(&label, Err(it) if it.kind() == InvalidData);
         // A label that cannot be read now may be the last one with the name of the file. A substitute must not replace it.
         let was_read = label.is_ok() || is_damaged;

@@ -327,6 +327,36 @@ fn a_short_lack_of_file_descriptors_is_not_blamed_on_the_disk() {
 }
 
 #[test]
+fn an_empty_part_whose_file_is_gone_is_copied_anew() {
+    let mut files = Files::new(3);
+    let hurried = format!("{} --replace-after 1", defish().display());
+    files
+        .cluster
+        .set_for(3, "LEEKY_STATE_MACHINE_COMMAND", &hurried);
+    files.start();
+    files.says(1, &["put", "/dev/null", "photos/empty"]);
+    let (at, key) = ((files.cluster.node(1).ip, 6006).into(), new_key(&files, 1));
+    let mut client = Client::new(at, key, SOON);
+    let mut ask = |method, query: &str| {
+        let request = Request {
+            method,
+            path: "/photos/film",
+            query,
+            ..Request::default()
+        };
+        files.cluster.block_on(client.ask(request)).unwrap()
+    };
+    let upload = ask("POST", "uploads=").between("UploadId").unwrap();
+    let stored = ask("PUT", &format!("partNumber=1&uploadId={upload}"));
+    assert_eq!(stored.status, 200);
+    let cluster = &files.cluster;
+    cluster.eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+    let mut copies = cluster.data(3).join("files/parts").read_dir().unwrap();
+    std::fs::remove_file(copies.next().unwrap().unwrap().path()).unwrap();
+    cluster.eventually("it is back", SOON, |it| have_copies(it, 3).ok());
+}
+
+#[test]
 fn a_rescue_onto_a_small_disk_leaves_its_room_to_the_files_that_fit() {
     let files = Files::started(1);
     let Some(disk) = NodeDisk::new(&files.cluster.folder().join("small"), 16) else {
