@@ -94,6 +94,8 @@ pub struct Disk {
     pub id: u64,
     /// The cluster to whose log the parts belong, as the mark names it; empty: none yet.
     pub cluster: Vec<u8>,
+    /// A sync has failed at this start, or has ended the last process. So the parts that were here may be only in memory.
+    pub has_sync_failed: bool,
     /// Says whether the disk hangs.
     pub probe: Probe,
     /// To the thread that stores parts which have come whole.
@@ -168,6 +170,7 @@ impl Disk {
             folder: folder.to_owned(),
             id,
             cluster: cluster.unwrap_or(MIXED.to_vec()),
+            has_sync_failed,
             ids: Mutex::new(ids),
             // The ids of new parts, for the repair task.
             arrived: Mutex::default(),

@@ -23,7 +23,8 @@ const UNREPAIRED_BLOCKS_MAX: usize = 8;
 /// After this time no further job of a task begins. If a store has died meanwhile, each job may wait for it until a deadline.
 const WORK_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// How often one check tries again when no file descriptor is free, and the pause before each attempt: a minute in all.
+/// How often one check, or the sync before it, tries again when no file descriptor is free, and the pause before each attempt: a minute
+/// in all.
 const OPEN_RETRIES_MAX: u32 = 300;
 const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -145,14 +146,15 @@ impl Node {
                 self.prepare_check(id, &part, reachable).await
                     && self.check(id, part, reachable, is_slow).await
             }
-            Job::CheckArrived(id, part) => self.check(id, part, reachable, false).await,
+            // After a restore, a copy that the last process has left comes here, too. `Disk::open` has synced it, unless that has failed.
+            Job::CheckArrived(id, part) => {
+                (!self.disk.has_sync_failed || self.prepare_check(id, &part, reachable).await)
+                    && self.check(id, part, reachable, false).await
+            }
             Job::Delete(id) => self.on_disk(Disk::delete, id).await,
             // A part from another cluster is not deleted, but moved to a folder where an operator can find it.
             Job::Aside(id, part) => match (self.disk.run(move |it| it.label(id)).await, part) {
-                // The copy stays. `Job::CheckArrived` follows, and expects a synced copy.
-                (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => {
-                    self.prepare_check(id, &part, reachable).await
-                }
+                (Ok(label), Some(part)) if label.is_of(part.size, &part.checksums) => true,
                 // It may be the last copy of a file, and the disk may answer next time.
                 (Err(error), Some(_)) if !matches!(error.kind(), InvalidData | NotFound) => false,
                 _ => self.on_disk(Disk::set_aside, id).await,
@@ -175,8 +177,8 @@ impl Node {
         }
     }
 
-    /// Prepares the check of a copy that this process has not just written, so that the check reads the disk and not the memory.
-    /// Returns false if the copy must not be offered to the log.
+    /// Before a check: syncs a copy that the log does not count, and asks the system to drop the copy from its memory. Returns false
+    /// if the sync has failed.
     async fn prepare_check(&self, id: u64, part: &Part, reachable: &[Store]) -> bool {
         let is_other_holder = |it: &Store| it.id != self.disk.id && part.is_on(it.id);
         // The last copy may be good only in memory, and is worth offering even then.

@@ -310,6 +310,7 @@ fn a_copy_that_cannot_be_synced_does_not_count_after_a_restore() {
     let mark = files.cluster.data(3).join("files/mark");
     let ids = std::fs::read_to_string(&mark).unwrap();
     std::fs::write(&mark, format!("{} abcd", &ids[..16])).unwrap();
+    std::fs::write(mark.with_file_name("incoming/sync-failed"), "").unwrap();
     assert_not_offered(&mut files, &copy, &copy);
 }
 
