@@ -2,20 +2,12 @@
 // reads them without the C library.
 
 #include <errno.h>
-#include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
-int open64(const char *path, int flags, mode_t mode) {
-    static _Atomic int attempts;
-    if (strstr(path, "/files/parts/") && attempts++ < 3) {
-        errno = EMFILE;
-        return -1;
-    }
-    return syscall(SYS_openat, AT_FDCWD, path, flags, mode);
-}
+#include "no_descriptors.c"
 
 ssize_t pread64(int descriptor, void *bytes, size_t length, off_t from) {
     char link[64], path[4096] = {0};
