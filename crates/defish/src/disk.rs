@@ -94,7 +94,7 @@ pub struct Disk {
     pub id: u64,
     /// The cluster to whose log the parts belong, as the mark names it; empty: none yet.
     pub cluster: Vec<u8>,
-    /// A sync has failed at this start, or has ended the last process. So the parts that were here may be only in memory.
+    /// A sync has failed at this start, or the last process has ended because of one. So parts from before may be only in memory.
     pub has_sync_failed: bool,
     /// Says whether the disk hangs.
     pub probe: Probe,

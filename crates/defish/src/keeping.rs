@@ -146,7 +146,8 @@ impl Node {
                 self.prepare_check(id, &part, reachable).await
                     && self.check(id, part, reachable, is_slow).await
             }
-            // After a restore, a copy that the last process has left comes here, too. `Disk::open` has synced it, unless that has failed.
+            // A new copy is synced when it arrives. After a restore, this job also checks old copies, which `Disk::open` has synced. If
+            // a sync has failed at or before the start, an old copy needs a sync of its own.
             Job::CheckArrived(id, part) => {
                 (!self.disk.has_sync_failed || self.prepare_check(id, &part, reachable).await)
                     && self.check(id, part, reachable, false).await
@@ -159,21 +160,23 @@ impl Node {
                 (Err(error), Some(_)) if !matches!(error.kind(), InvalidData | NotFound) => false,
                 _ => self.on_disk(Disk::set_aside, id).await,
             },
-            Job::Identify(id, part) => match self.read_own(&mut 0, move |it| it.label(id)).await {
-                Ok(label) if label.is_of(part.size, &part.checksums) => true,
-                Ok(_) => {
-                    tracing::warn!(
-                        "part {id} on this disk is a file of another cluster: it goes to files/aside"
-                    );
-                    self.on_disk(Disk::set_aside, id).await;
-                    false
+            Job::Identify(id, part) => {
+                match self.retry_open(&mut 0, move |it| it.label(id)).await {
+                    Ok(label) if label.is_of(part.size, &part.checksums) => true,
+                    Ok(_) => {
+                        tracing::warn!(
+                            "part {id} on this disk is a file of another cluster: it goes to files/aside"
+                        );
+                        self.on_disk(Disk::set_aside, id).await;
+                        false
+                    }
+                    // Readers need no label. The next walk checks the bytes.
+                    Err(_) => {
+                        self.on_disk(Disk::note_suspect, id).await;
+                        true
+                    }
                 }
-                // Readers need no label. The next walk checks the bytes.
-                Err(_) => {
-                    self.on_disk(Disk::note_suspect, id).await;
-                    true
-                }
-            },
+            }
         }
     }
 
@@ -188,7 +191,7 @@ impl Node {
         // A copy that the log does not count is offered after its check, so it must be durable. The sync comes first: a disk that
         // refuses it would otherwise be read in vain in every walk.
         let sync = move |it: &Disk| it.sync_copy(id);
-        if !part.is_on(self.disk.id) && self.read_own(&mut 0, sync).await.is_err() {
+        if !part.is_on(self.disk.id) && self.retry_open(&mut 0, sync).await.is_err() {
             return false;
         }
         self.on_disk(Disk::drop_cached, id).await;
@@ -265,7 +268,7 @@ impl Node {
         for (number, sum) in (0..).zip(&part.checksums) {
             let (begin, length) = block_at(&part, number);
             pause_if(is_slow, length).await;
-            let block = self.read_own(&mut retries, move |it| it.read(id, begin, length));
+            let block = self.retry_open(&mut retries, move |it| it.read(id, begin, length));
             match block.await {
                 Ok(block) if crc32c::crc32c(&block) == *sum => continue,
                 Err(error) if error.kind() == NotFound => {
@@ -287,7 +290,7 @@ impl Node {
             }
         }
         // Readers do not need the label, so the copy is good without it.
-        let label = self.read_own(&mut retries, move |it| it.label(id)).await;
+        let label = self.retry_open(&mut retries, move |it| it.label(id)).await;
         // An empty part has no blocks, so this is the first read of its file.
         if matches!(&label, Err(it) if it.kind() == NotFound) {
             self.forget_removed(id).await;
@@ -318,21 +321,21 @@ impl Node {
         unrepaired == 0 && self.on_disk(Disk::note_good, id).await
     }
 
-    /// Takes a part whose file somebody has removed off the list of this store, so that it is copied anew.
+    /// Somebody has removed the file of this part. Takes the part off the list of this store, so that the store copies it anew.
     async fn forget_removed(&self, id: u64) {
         tracing::error!("check this disk: the file of part {id} is gone");
         self.on_disk(Disk::delete, id).await;
     }
 
-    /// Reads or syncs a copy for a check. A lack of file descriptors says nothing about the copy, so this function tries again,
-    /// and counts that in `retries`.
-    async fn read_own<T: Send + 'static>(
+    /// Runs `action`, which opens a copy to read or sync it. If no file descriptor is free, the copy may still be good, so this function
+    /// tries again, and counts that in `retries`.
+    async fn retry_open<T: Send + 'static>(
         &self,
         retries: &mut u32,
-        read: impl Fn(&Disk) -> io::Result<T> + Copy + Send + 'static,
+        action: impl Fn(&Disk) -> io::Result<T> + Copy + Send + 'static,
     ) -> io::Result<T> {
         loop {
-            let result = self.disk.run(read).await;
+            let result = self.disk.run(action).await;
             if !result.as_ref().is_err_and(descriptors::are_short) || *retries == OPEN_RETRIES_MAX {
                 return result;
             }

@@ -335,6 +335,7 @@ fn an_empty_part_whose_file_is_gone_is_copied_anew() {
         .cluster
         .set_for(3, "LEEKY_STATE_MACHINE_COMMAND", &hurried);
     files.start();
+    // This `put` only creates the bucket. The empty part comes from a multipart upload.
     files.says(1, &["put", "/dev/null", "photos/empty"]);
     let (at, key) = ((files.cluster.node(1).ip, 6006).into(), new_key(&files, 1));
     let mut client = Client::new(at, key, SOON);
