@@ -66,7 +66,9 @@ pub struct Keeper {
     around: Around,
     /// The stores that cannot be reached, and since when.
     missing: BTreeMap<u64, Duration>,
-    /// Those of them that were missing for so long that their copies are made anew.
+    /// When this keeper first looked for them. Those that were missing then may have been gone for much longer.
+    first_look: Option<Duration>,
+    /// The stores that were missing for so long that their copies are made anew.
     given_up: BTreeSet<u64>,
     /// The stores of the log, and whether they leave.
     known_stores: BTreeMap<u64, bool>,
@@ -105,6 +107,8 @@ pub struct Keeper {
     has_failed: bool,
     /// For how many full walks in a row that was so.
     failed_walks: u32,
+    /// When the first of these walks ended.
+    failing_since: Duration,
     /// A reader has found damage since the last walk began.
     has_damage: bool,
     /// This walk has left some checks or moves to the next one.

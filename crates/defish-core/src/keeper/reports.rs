@@ -36,9 +36,8 @@ impl Keeper {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
         // For status displays: the time until the copies of the first unreachable store are replaced.
         let repairs = self.around.stores.iter().filter_map(|it| {
-            let begins = self.repair_begins(*self.missing.get(&it.id)?);
             let rank = rank_in_report(it.leaving, self.holds_nothing(it.id));
-            Some((rank, begins))
+            Some((rank, self.repair_begins(it)?))
         });
         let first_repair = repairs.min().map_or(now, |(_, begins)| begins);
         let repair_in = first_repair.saturating_sub(now);
@@ -89,20 +88,38 @@ impl Keeper {
     }
 
     pub(super) fn note_missing_stores(&mut self, now: Duration) {
+        self.first_look.get_or_insert(now);
         let ids = self.around.stores.iter().map(|store| store.id);
         let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
         self.missing = ids.filter(|id| !self.can_reach(*id)).map(since).collect();
     }
 
-    /// When the copies of a store that has been missing since this time are made anew: later, if others vanished with it. Empty stores
-    /// do not count among those: they may have left, or have been replaced long ago.
-    pub(super) fn repair_begins(&self, since: Duration) -> Duration {
+    /// When the copies of a store are made anew, if it is missing: later, if others vanished with it. Empty stores do not count among
+    /// those: they may have left, or have been replaced long ago.
+    pub(super) fn repair_begins(&self, store: &Store) -> Option<Duration> {
+        let since = *self.missing.get(&store.id)?;
+        if self.first_look == Some(since) && self.is_reported_given_up(store) {
+            return Some(since);
+        }
         let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
         let holders = self.missing.keys().filter(|id| !self.holds_nothing(**id));
         let vanished = holders.map(|id| &self.missing[id]);
-        match vanished.filter(is_near).count() {
+        Some(match vanished.filter(is_near).count() {
             0 | 1 => since + self.pace.gone,
             _ => since + self.pace.gone_together,
-        }
+        })
+    }
+
+    /// Whether a store that answers has reported that it waits no longer for `gone`. A store that joins or restarts then need not wait
+    /// either. After a power failure of all nodes there is no such report, because a start erases the last one.
+    fn is_reported_given_up(&self, gone: &Store) -> bool {
+        self.around.stores.iter().any(|witness| {
+            // The time `repair` may be that of another missing store, so `gone` must also have been silent for long enough.
+            let silence = Duration::from_millis(witness.heard.saturating_sub(gone.heard));
+            self.can_reach(witness.id)
+                && witness.missing.contains(&gone.id)
+                && witness.repair <= witness.heard
+                && silence >= self.pace.gone
+        })
     }
 }

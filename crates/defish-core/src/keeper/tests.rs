@@ -174,6 +174,29 @@ fn an_empty_store_does_not_change_when_a_repair_begins() {
     assert_eq!(waits, [10, 10, 0]);
 }
 
+#[test]
+fn only_a_store_that_has_just_started_takes_the_word_of_another_that_the_wait_is_over() {
+    // Store 2 has reported at minute 30 that it waits no longer. Returns the minutes that store 1 waits for store 5.
+    let wait = |change: fn(&mut Keeper)| {
+        let mut keeper = keeper_among(1, [500; 4]);
+        let witness = &mut keeper.around.stores[1];
+        (witness.missing, witness.heard, witness.repair) = (vec![5], 1_800_000, 1_800_000);
+        change(&mut keeper);
+        keeper.note_missing_stores(Duration::from_mins(1));
+        let begins = keeper.repair_begins(&keeper.around.stores[4]);
+        begins.map(|it| it.as_secs() / 60 - 1)
+    };
+    assert_eq!(wait(|_| {}), Some(0));
+    let reasons_to_wait: [fn(&mut Keeper); 5] = [
+        |it| it.first_look = Some(Duration::ZERO),
+        |it| it.around.reachable = [3, 4].into(),
+        |it| it.around.stores[1].missing = vec![4],
+        |it| it.around.stores[1].repair += 1,
+        |it| it.around.stores[4].heard = 1_700_000,
+    ];
+    assert_eq!(reasons_to_wait.map(wait), [Some(10); 5]);
+}
+
 fn part_with_a_lost_copy() -> Part {
     Part {
         size: 50,
@@ -469,17 +492,32 @@ fn damage_that_a_reader_finds_brings_one_early_walk() {
     assert_eq!(minutes_until_walk(&mut keeper), 60);
 }
 
+/// Ends a walk at this minute, and returns the minutes until the next one.
+fn pause_after_walk(keeper: &mut Keeper, minute: usize, has_succeeded: bool) -> usize {
+    (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
+    keeper.jobs = vec![(Job::Check(7, Part::default()), Some(Take::default()))];
+    keeper.finish_jobs(Duration::from_mins(minute as u64), &[has_succeeded]);
+    minutes_until_walk(keeper)
+}
+
 #[test]
 fn damage_that_cannot_be_repaired_is_read_less_and_less_often() {
-    let mut keeper = keeper_that_has_missed_a_part();
+    let (mut keeper, mut minute) = (keeper_that_has_missed_a_part(), 0);
     let walk = |has_succeeded| {
-        (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
-        keeper.jobs = vec![(Job::Check(7, Part::default()), Some(Take::default()))];
-        keeper.finish_jobs(Duration::ZERO, &[has_succeeded]);
-        minutes_until_walk(&mut keeper)
+        let pause = pause_after_walk(&mut keeper, minute, has_succeeded);
+        minute += pause;
+        pause
     };
     let pauses = [false, false, false, false, false, false, false, true].map(walk);
     assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 1]);
+}
+
+#[test]
+fn many_failed_walks_in_a_short_time_bring_no_long_pause() {
+    // While another store leaves, there is a walk in each minute.
+    let mut keeper = keeper_that_has_missed_a_part();
+    let pauses = (0..8).map(|minute| pause_after_walk(&mut keeper, minute, false));
+    assert_eq!(pauses.max(), Some(8));
 }
 
 #[test]
@@ -516,6 +554,7 @@ fn a_repair_that_has_often_failed_is_tried_soon_when_there_is_a_new_source() {
     let minutes = |change: fn(&mut Around)| {
         let mut keeper = keeper_that_has_missed_a_part();
         (keeper.failed_walks, keeper.around.index.damaged) = (4, 2);
+        (keeper.walk_ended, keeper.pace.gone) = (Duration::from_mins(7), Duration::from_hours(1));
         keeper.note_missing_stores(Duration::ZERO);
         let mut around = keeper.around.clone();
         change(&mut around);
@@ -539,7 +578,7 @@ fn keeper_that_has_missed_a_part() -> Keeper {
 
 fn minutes_until_walk(keeper: &mut Keeper) -> usize {
     let rests = |minute: &u64| {
-        keeper.begin_walk_if_due(Duration::from_mins(*minute));
+        keeper.begin_walk_if_due(keeper.walk_ended + Duration::from_mins(*minute));
         keeper.page_from.is_none()
     };
     (0..100).take_while(rests).count()

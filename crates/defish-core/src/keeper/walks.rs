@@ -5,6 +5,7 @@ use std::{mem, time::Duration};
 
 use super::{Around, Keeper, Shortage, Task, is_away};
 use crate::limits::{COPIES, RECORDS};
+use crate::model::Store;
 
 impl Keeper {
     /// Decides whether this *store* (a node's folder of file copies) starts a *walk*: a scan of all parts of files, which makes
@@ -14,9 +15,9 @@ impl Keeper {
     /// `begin_walk(n)` copies only parts that have at most `n` reachable copies. With [`COPIES`], the target number, it covers all
     /// parts.
     pub(super) fn begin_walk_if_due(&mut self, now: Duration) {
-        let is_given_up = |id: &u64| self.repair_begins(self.missing[id]) <= now;
-        let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
+        let is_given_up = |it: &&Store| self.repair_begins(it).is_some_and(|at| at <= now);
+        let given_up = BTreeSet::from_iter(stores.iter().filter(is_given_up).map(|it| it.id));
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
         let is_walking = self.page_from.is_some();
         let has_lost_a_store = !given_up.is_subset(&self.given_up);
@@ -66,10 +67,13 @@ impl Keeper {
             self.pace.walk
         };
         // This store has a copy to repair, or may have missed an upload. One walk fails when it finds a copy gone, and the next makes
-        // it anew. If that fails too, the damage may be for good, and the pause doubles each time.
+        // it anew. If that fails too, the damage may be for good, and the pause grows by the time for which the walks have failed.
         if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
-            let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
-            pause = pause.min(self.pace.walk_if_holders_lack(index) * factor);
+            let failing_for = match self.failed_walks {
+                0 => Duration::ZERO,
+                _ => self.walk_ended.saturating_sub(self.failing_since),
+            };
+            pause = pause.min(self.pace.walk_if_holders_lack(index) + failing_for);
         }
         pause
     }
@@ -128,6 +132,9 @@ impl Keeper {
             (self.page_from, self.walk_ended) = (None, now);
             let has_failed = mem::take(&mut self.has_failed);
             self.failed_walks = if has_failed { self.failed_walks + 1 } else { 0 };
+            if self.failed_walks == 1 {
+                self.failing_since = now;
+            }
             let parts = |it: &Shortage| (it.first, it.to_replace, it.last_counted, it.room_wanted);
             if self.shortage.first.is_none() || parts(&self.shortage) != parts(&self.last_shortage)
             {

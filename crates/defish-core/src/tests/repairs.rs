@@ -46,6 +46,12 @@ fn staying(world: &World) -> Vec<u64> {
     listed.map(|it| it.id).filter(runs).collect()
 }
 
+fn has_all_copies(world: &World) -> bool {
+    let held = crate::index_of(&world.state).held;
+    let copies: u64 = staying(world).iter().filter_map(|it| held.get(it)).sum();
+    copies == u64::from(FILES) * COPIES as u64
+}
+
 #[test]
 fn no_repair_stands_still() {
     for seed in 0..500 {
@@ -68,10 +74,33 @@ fn no_repair_stands_still() {
         }
         let is_whole = (0..MINUTES_MAX).any(|_| {
             world.pass(MINUTE, 1);
-            let held = crate::index_of(&world.state).held;
-            let copies: u64 = staying(&world).iter().filter_map(|it| held.get(it)).sum();
-            copies == u64::from(FILES) * COPIES as u64
+            has_all_copies(&world)
         });
         assert_eq!((is_whole, world.verdict()), (true, Ok(())), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_store_that_starts_does_not_begin_the_wait_for_dead_ones_anew() {
+    for (dead, wait) in [(1, 10), (2, 60)] {
+        // Two stores are left, so the repair needs a new one. It comes before the wait is over, or after it.
+        for joins in [2, wait / 2, wait + 30] {
+            let mut world = World::new(2 + dead, 0);
+            (0..FILES).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
+            world.pass(HOUR, 2);
+            (0..dead).for_each(|at| world.crash(at));
+            world.pass(MINUTE, joins - 1);
+            // One of the two restarts, too.
+            world.start(dead);
+            world.pass(MINUTE, 1);
+            world.join();
+            let whole = (joins..200).find(|_| {
+                world.pass(MINUTE, 1);
+                has_all_copies(&world)
+            });
+            let due = joins.max(wait);
+            let is_in_time = whole.is_some_and(|minute| (due..due + 3).contains(&minute));
+            assert!(is_in_time, "{dead} dead, join at {joins}: {whole:?}");
+        }
     }
 }
