@@ -66,9 +66,7 @@ pub struct Keeper {
     around: Around,
     /// The stores that cannot be reached, and since when.
     missing: BTreeMap<u64, Duration>,
-    /// When this keeper first looked for them. Those that were missing then may have been gone for much longer.
-    first_look: Option<Duration>,
-    /// The stores that were missing for so long that their copies are made anew.
+    /// Those of them that were missing for so long that their copies are made anew.
     given_up: BTreeSet<u64>,
     /// The stores of the log, and whether they leave.
     known_stores: BTreeMap<u64, bool>,
@@ -149,7 +147,7 @@ impl Keeper {
 
     /// One step of the *keeper*, which repairs and cleans up one *store* (the folder on one node with copies of *parts*, the pieces of
     /// files). The keeper does no I/O: the caller performs the returned task, and passes the result as `done` to the next call. `now`
-    /// is a monotonic clock.
+    /// is a monotonic clock. It should begin far above zero, because a store may have been missing since before this start.
     ///
     /// The keeper scans all part ids page by page (a *walk*), and compares the disk with the file index in the Raft log. The arms
     /// below are the steps for one page, in order.

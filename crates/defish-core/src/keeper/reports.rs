@@ -34,10 +34,11 @@ impl Keeper {
     /// refuse the old one, so the scan waits for that.
     pub(super) fn report_if_due(&mut self, now: Duration) -> Task {
         let missing: Vec<u64> = self.missing.keys().copied().collect();
-        // For status displays: the time until the copies of the first unreachable store are replaced.
+        // For `defish status`, and for stores that start later: the time until the copies of the first unreachable store are replaced.
         let repairs = self.around.stores.iter().filter_map(|it| {
+            let begins = self.repair_begins(*self.missing.get(&it.id)?);
             let rank = rank_in_report(it.leaving, self.holds_nothing(it.id));
-            Some((rank, self.repair_begins(it)?))
+            Some((rank, begins))
         });
         let first_repair = repairs.min().map_or(now, |(_, begins)| begins);
         let repair_in = first_repair.saturating_sub(now);
@@ -88,38 +89,46 @@ impl Keeper {
     }
 
     pub(super) fn note_missing_stores(&mut self, now: Duration) {
-        self.first_look.get_or_insert(now);
-        let ids = self.around.stores.iter().map(|store| store.id);
-        let since = |id: u64| (id, *self.missing.get(&id).unwrap_or(&now));
-        self.missing = ids.filter(|id| !self.can_reach(*id)).map(since).collect();
+        let since = |store: &Store| match self.missing.get(&store.id) {
+            Some(since) => *since,
+            None => now.saturating_sub(self.missed_by_others_for(store)),
+        };
+        let stores = self.around.stores.iter();
+        let missing = stores.filter(|it| !self.can_reach(it.id));
+        self.missing = missing.map(|it| (it.id, since(it))).collect();
     }
 
-    /// When the copies of a store are made anew, if it is missing: later, if others vanished with it. Empty stores do not count among
-    /// those: they may have left, or have been replaced long ago.
-    pub(super) fn repair_begins(&self, store: &Store) -> Option<Duration> {
-        let since = *self.missing.get(&store.id)?;
-        if self.first_look == Some(since) && self.is_reported_given_up(store) {
-            return Some(since);
-        }
-        let is_near = |other: &&Duration| other.abs_diff(since) < self.pace.gone;
-        let holders = self.missing.keys().filter(|id| !self.holds_nothing(**id));
-        let vanished = holders.map(|id| &self.missing[id]);
-        Some(match vanished.filter(is_near).count() {
-            0 | 1 => since + self.pace.gone,
-            _ => since + self.pace.gone_together,
-        })
-    }
-
-    /// Whether a store that answers has reported that it waits no longer for `gone`. A store that joins or restarts then need not wait
-    /// either. After a power failure of all nodes there is no such report, because a start erases the last one.
-    fn is_reported_given_up(&self, gone: &Store) -> bool {
-        self.around.stores.iter().any(|witness| {
-            // The time `repair` may be that of another missing store, so `gone` must also have been silent for long enough.
+    /// For how long the stores that answer have missed `gone`, by their reports. So a store that joins or restarts does not begin the
+    /// wait anew. A start erases the last report of a store, so no time counts in which all nodes were off.
+    fn missed_by_others_for(&self, gone: &Store) -> Duration {
+        let time = |witness: &Store| {
             let silence = Duration::from_millis(witness.heard.saturating_sub(gone.heard));
-            self.can_reach(witness.id)
-                && witness.missing.contains(&gone.id)
-                && witness.repair <= witness.heard
-                && silence >= self.pace.gone
-        })
+            let wait_left = Duration::from_millis(witness.repair.saturating_sub(witness.heard));
+            let waited = self.wait_for(&witness.missing).saturating_sub(wait_left);
+            // A report has only one time for all missing stores. If that is over, only the silence tells them apart.
+            match wait_left.is_zero() {
+                true => silence,
+                false => silence.min(waited),
+            }
+        };
+        let is_witness = |it: &&Store| self.can_reach(it.id) && it.missing.contains(&gone.id);
+        let witnesses = self.around.stores.iter().filter(is_witness);
+        witnesses.map(time).max().unwrap_or_default()
+    }
+
+    /// When the copies of a store that has been missing since this time are made anew.
+    pub(super) fn repair_begins(&self, since: Duration) -> Duration {
+        let is_near = |id: &&u64| self.missing[id].abs_diff(since) < self.pace.gone;
+        since + self.wait_for(self.missing.keys().filter(is_near))
+    }
+
+    /// How long the repair waits for stores that have vanished together: longer if they are several. Empty stores do not count: they
+    /// may have left, or have been replaced long ago.
+    fn wait_for<'a>(&self, stores: impl IntoIterator<Item = &'a u64>) -> Duration {
+        let holders = stores.into_iter().filter(|id| !self.holds_nothing(**id));
+        match holders.count() {
+            0 | 1 => self.pace.gone,
+            _ => self.pace.gone_together,
+        }
     }
 }

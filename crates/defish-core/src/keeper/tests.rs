@@ -175,26 +175,40 @@ fn an_empty_store_does_not_change_when_a_repair_begins() {
 }
 
 #[test]
-fn only_a_store_that_has_just_started_takes_the_word_of_another_that_the_wait_is_over() {
-    // Store 2 has reported at minute 30 that it waits no longer. Returns the minutes that store 1 waits for store 5.
-    let wait = |change: fn(&mut Keeper)| {
-        let mut keeper = keeper_among(1, [500; 4]);
-        let witness = &mut keeper.around.stores[1];
-        (witness.missing, witness.heard, witness.repair) = (vec![5], 1_800_000, 1_800_000);
-        change(&mut keeper);
-        keeper.note_missing_stores(Duration::from_mins(1));
-        let begins = keeper.repair_begins(&keeper.around.stores[4]);
-        begins.map(|it| it.as_secs() / 60 - 1)
+fn the_time_for_which_others_have_missed_a_store_counts() {
+    // Stores 4 and 5 are missing, and have last reported so many minutes ago. Store 2 waits `wait_left` more minutes for the first
+    // repair. Returns the minutes that store 1 waits for each, when it starts.
+    let waits = |silences: [u64; 2], wait_left: u64, reachable: [u64; 1]| {
+        let (mut keeper, now) = (keeper_among(1, [500; 4]), 10_000);
+        let Around { stores, index, .. } = &mut keeper.around;
+        index.held = [(4, 9), (5, 9)].into();
+        stores[1].missing = vec![4, 5];
+        (stores[1].heard, stores[1].repair) = (now * 60_000, (now + wait_left) * 60_000);
+        [stores[3].heard, stores[4].heard] = silences.map(|it| (now - it) * 60_000);
+        keeper.around.reachable = reachable.into();
+        keeper.note_missing_stores(Duration::from_mins(now));
+        let begins = [4, 5].map(|id| keeper.repair_begins(keeper.missing[&id]).as_secs() / 60);
+        begins.map(|it| it.saturating_sub(now))
     };
-    assert_eq!(wait(|_| {}), Some(0));
-    let reasons_to_wait: [fn(&mut Keeper); 5] = [
-        |it| it.first_look = Some(Duration::ZERO),
-        |it| it.around.reachable = [3, 4].into(),
-        |it| it.around.stores[1].missing = vec![4],
-        |it| it.around.stores[1].repair += 1,
-        |it| it.around.stores[4].heard = 1_700_000,
-    ];
-    assert_eq!(reasons_to_wait.map(wait), [Some(10); 5]);
+    assert_eq!(waits([90, 90], 0, [2]), [0, 0]);
+    assert_eq!(waits([20, 20], 40, [2]), [40, 40]);
+    assert_eq!(waits([90, 3], 0, [2]), [0, 7], "one after the other");
+    assert_eq!(waits([20, 20], 0, [2]), [40, 40], "a third store is lost");
+    assert_eq!(waits([900, 900], 59, [2]), [59, 59], "all were off");
+    assert_eq!(waits([90, 90], 0, [3]), [60, 60], "the report may be old");
+}
+
+#[test]
+fn the_first_walk_copies_nothing_also_if_a_store_is_given_up_already() {
+    let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+    keeper.around = keeper_among(1, [500; 4]).around;
+    keeper.missing = [(5, Duration::ZERO)].into();
+    let now = Duration::from_hours(1);
+    keeper.begin_walk_if_due(now);
+    assert_eq!(keeper.max_reachable_holders, 0);
+    keeper.page_to = u64::MAX;
+    keeper.advance_walk(now);
+    assert_eq!(keeper.max_reachable_holders, 1);
 }
 
 fn part_with_a_lost_copy() -> Part {
@@ -513,11 +527,15 @@ fn damage_that_cannot_be_repaired_is_read_less_and_less_often() {
 }
 
 #[test]
-fn many_failed_walks_in_a_short_time_bring_no_long_pause() {
+fn a_long_pause_needs_many_failed_walks_over_a_long_time() {
+    let last_pause = |minutes: Vec<usize>| {
+        let mut keeper = keeper_that_has_missed_a_part();
+        let fail = |_, minute| pause_after_walk(&mut keeper, minute, false);
+        minutes.into_iter().fold(0, fail)
+    };
     // While another store leaves, there is a walk in each minute.
-    let mut keeper = keeper_that_has_missed_a_part();
-    let pauses = (0..8).map(|minute| pause_after_walk(&mut keeper, minute, false));
-    assert_eq!(pauses.max(), Some(8));
+    assert_eq!(last_pause((100..108).collect()), 8);
+    assert_eq!(last_pause(vec![100, 160]), 2);
 }
 
 #[test]

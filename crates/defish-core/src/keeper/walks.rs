@@ -5,7 +5,6 @@ use std::{mem, time::Duration};
 
 use super::{Around, Keeper, Shortage, Task, is_away};
 use crate::limits::{COPIES, RECORDS};
-use crate::model::Store;
 
 impl Keeper {
     /// Decides whether this *store* (a node's folder of file copies) starts a *walk*: a scan of all parts of files, which makes
@@ -15,12 +14,14 @@ impl Keeper {
     /// `begin_walk(n)` copies only parts that have at most `n` reachable copies. With [`COPIES`], the target number, it covers all
     /// parts.
     pub(super) fn begin_walk_if_due(&mut self, now: Duration) {
+        let is_given_up = |id: &u64| self.repair_begins(self.missing[id]) <= now;
+        let given_up: BTreeSet<u64> = self.missing.keys().copied().filter(is_given_up).collect();
         let stores = &self.around.stores;
-        let is_given_up = |it: &&Store| self.repair_begins(it).is_some_and(|at| at <= now);
-        let given_up = BTreeSet::from_iter(stores.iter().filter(is_given_up).map(|it| it.id));
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
         let is_walking = self.page_from.is_some();
-        let has_lost_a_store = !given_up.is_subset(&self.given_up);
+        // The first walk of a start copies nothing, also if a store is given up already: others wait until this disk is compared.
+        let is_first_look = self.known_stores.is_empty();
+        let has_lost_a_store = !given_up.is_subset(&self.given_up) && !is_first_look;
         // A store that was given up and is back may have the only copy of a part.
         let have_stores_changed = stores_now != self.known_stores || given_up != self.given_up;
         if have_stores_changed {
@@ -67,13 +68,13 @@ impl Keeper {
             self.pace.walk
         };
         // This store has a copy to repair, or may have missed an upload. One walk fails when it finds a copy gone, and the next makes
-        // it anew. If that fails too, the damage may be for good, and the pause grows by the time for which the walks have failed.
+        // it anew. If that fails too, the damage may be for good, and the pause doubles each time.
         if self.has_damage || (index.lacking_holders() > 0 && !holds_all) {
-            let failing_for = match self.failed_walks {
-                0 => Duration::ZERO,
-                _ => self.walk_ended.saturating_sub(self.failing_since),
-            };
-            pause = pause.min(self.pace.walk_if_holders_lack(index) + failing_for);
+            let shortest = self.pace.walk_if_holders_lack(index);
+            let factor = 2u32.saturating_pow(self.failed_walks.saturating_sub(1));
+            // Many early walks can fail within minutes, so the time of the failures also limits the pause.
+            let failing_for = self.walk_ended.saturating_sub(self.failing_since);
+            pause = pause.min(shortest * factor).min(shortest + failing_for);
         }
         pause
     }

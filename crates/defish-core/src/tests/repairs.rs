@@ -84,15 +84,17 @@ fn no_repair_stands_still() {
 fn a_store_that_starts_does_not_begin_the_wait_for_dead_ones_anew() {
     for (dead, wait) in [(1, 10), (2, 60)] {
         // Two stores are left, so the repair needs a new one. It comes before the wait is over, or after it.
-        for joins in [2, wait / 2, wait + 30] {
+        for joins in [3, wait - 2, wait + 30] {
             let mut world = World::new(2 + dead, 0);
             (0..FILES).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
             world.pass(HOUR, 2);
             (0..dead).for_each(|at| world.crash(at));
-            world.pass(MINUTE, joins - 1);
-            // One of the two restarts, too.
-            world.start(dead);
-            world.pass(MINUTE, 1);
+            world.pass(MINUTE, joins - 2);
+            // Before that, the two restart one after the other.
+            for at in [dead, dead + 1] {
+                world.start(at);
+                world.pass(MINUTE, 1);
+            }
             world.join();
             let whole = (joins..200).find(|_| {
                 world.pass(MINUTE, 1);
