@@ -122,7 +122,8 @@ def files():
     refused("InvalidRequest", one.copy_object, **in_place)
     refused("NotImplemented", one.copy_object, **in_place, MetadataDirective="REPLAEC")
     assert send("PUT", "/one/summed", {"x-amz-copy-source": "one/summed", "x-amz-checksum-algorithm": "SHA1", "If-Match": '"0"'}) == 412
-    one.copy_object(**in_place, MetadataDirective="replace", Metadata={"who": "me"})
+    copied = one.copy_object(**in_place, MetadataDirective="replace", Metadata={"who": "me"})
+    assert copied["CopyObjectResult"]["ChecksumCRC32"] == crc32(b"123456789")
     one.copy_object(**in_place, ChecksumAlgorithm="SHA256")
     got = other.get_object(Bucket="one", Key="summed", ChecksumMode="ENABLED")
     assert (body(got), got["Metadata"], "ChecksumSHA256" in got) == (b"123456789", {"who": "me"}, True), got
@@ -377,11 +378,20 @@ def uploads():
     whole["UploadId"] = upload["UploadId"] = begun["UploadId"]
     one.upload_part(**upload, PartNumber=1, Body=b"small", ChecksumAlgorithm="SHA256")
     refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumCRC32="AAAAAA==")
+    # A client that resumes the upload learns which checksums its parts need.
+    listed = other.list_parts(**upload)
+    assert (listed["ChecksumAlgorithm"], listed["ChecksumType"]) == ("CRC32", "FULL_OBJECT")
     # An empty last part has no range.
     parts = [(1, large[: 5 * MIB]), (2, b"")]
     parts = [{"PartNumber": n, "ETag": one.upload_part(**upload, PartNumber=n, Body=data)["ETag"]} for n, data in parts]
     one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
     assert "ContentRange" not in one.get_object(Bucket="one", Key="half", PartNumber=2)
+    # A file without a checksum has no type of checksum, and gives none to its copy.
+    whole["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="SHA256")["UploadId"]
+    assert send("PUT", f"/one/half?partNumber=1&uploadId={whole['UploadId']}", data=b"small") == 200
+    assert "ChecksumType" not in one.complete_multipart_upload(**whole)
+    one.copy_object(Bucket="one", Key="half", CopySource="one/half", ChecksumAlgorithm="CRC32")
+    assert one.head_object(Bucket="one", Key="half", ChecksumMode="ENABLED")["ChecksumType"] == "FULL_OBJECT"
     upload["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ContentType="multipart/mixed; boundary=a")["UploadId"]
     one.abort_multipart_upload(**upload)
     refused("NoSuchUpload", one.upload_part, **upload, PartNumber=1, Body=b"late")

@@ -1,6 +1,6 @@
 //! Copies a file, or some of its bytes, within the store.
 
-use defish_core::model::{Named, Order, ReplaceHeaders, Role};
+use defish_core::model::{Headers, Named, Order, ReplaceHeaders, Role};
 use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 
 use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
@@ -40,9 +40,9 @@ impl Node {
             Conditions::of(request).check_write(&source.file)?;
             if has_new_headers && (algorithm.is_none() || algorithm == old_algorithm) {
                 // The bytes stay the same, so their checksums stay too.
-                put.file.headers.extend(old_sums);
+                put.file.headers.extend(old_sums.clone());
                 let replaced = self.replace_headers(source.file.id, put).await;
-                return replaced.map_err(explain);
+                return copy_response(false, &replaced.map_err(explain)?, old_sums);
             }
             if algorithm.is_none() {
                 let sentence = "a file can be copied to itself only with other metadata, or for a new checksum";
@@ -62,26 +62,25 @@ impl Node {
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.
             put.file.headers = std::mem::take(&mut source.file.headers);
-            put.file.headers.retain(|it, _| !old_sums.contains_key(it));
+            (put.file.headers).retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
         }
         put.file.size = source.range.end - source.range.start;
         let checks = Checks::computing(&algorithm.or(old_algorithm).unwrap_or_default());
         request.wait_for_turn(source.file.size).await?;
         let stored = self.store(put, download(source).await?, checks).await;
         let (named, checksum) = stored.map_err(explain)?;
-        copy_response(is_part, &named, &checksum)
+        copy_response(is_part, &named, as_header(&checksum).into_iter().collect())
     }
 
     /// Gives the file with this `id` the headers of `put`, if it is still at that path.
-    async fn replace_headers(&self, id: u64, put: Put) -> Response {
+    async fn replace_headers(&self, id: u64, put: Put) -> S3Result<Named> {
         let command = Order::ReplaceHeaders(ReplaceHeaders {
             path: put.path,
             condition: put.condition,
             id,
             headers: put.file.headers,
         });
-        let named = self.index.append_once(command).await?;
-        copy_response(false, &named, "")
+        Ok(self.index.append_once(command).await?)
     }
 }
 
@@ -102,14 +101,14 @@ fn copy_failed(mut error: S3Error, is_in_place: bool) -> S3Error {
 }
 
 /// What a client hears about a copy.
-fn copy_response(is_part: bool, Named { date, etag, .. }: &Named, checksum: &str) -> Response {
+fn copy_response(is_part: bool, Named { date, etag, .. }: &Named, sums: Headers) -> Response {
     let element = match is_part {
         true => "CopyPartResult",
         false => "CopyObjectResult",
     };
     Xml::response(element, |xml| {
         xml.add_date_and_etag(*date, etag);
-        xml.add_checksums(as_header(checksum));
+        xml.add_checksums(sums);
     })
 }
 

@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use s3s::{S3Result, s3_error};
 
 use super::access::is_for;
-use super::checks::as_header;
+use super::checks::{CHECKSUM_TYPE, as_header};
 use super::headers::{checksums, last_modified, set};
 use super::request::{Request, Response, upload_id};
 use super::uploads::upload_of;
@@ -121,7 +121,7 @@ impl Node {
         let (upload, after) = (of.upload, request.number_or("part-number-marker", 0)?);
         let most = request.number_or("max-parts", PAGE)?.min(PAGE);
         let list = Question::UploadParts(ListParts { of, after, most });
-        let page: UploadParts = self.index.query(list).await?;
+        let mut page: UploadParts = self.index.query(list).await?;
         let last = page.parts.last().map_or(after, |it| it.number);
         Xml::response("ListPartsResult", |xml| {
             xml.add_path(request);
@@ -142,6 +142,9 @@ impl Node {
             xml.add_account("Initiator");
             xml.add_account("Owner");
             xml.add("StorageClass", "STANDARD");
+            // See `Node::begin_upload`.
+            xml.add_if_any("ChecksumAlgorithm", &page.file.etag.to_uppercase());
+            xml.add_checksums(page.file.headers.remove_entry(CHECKSUM_TYPE));
         })
     }
 
