@@ -101,9 +101,12 @@ impl Keeper {
     /// For how long the stores that answer have missed `gone`, by their reports. So a store that joins or restarts does not begin the
     /// wait anew. A start erases the last report of a store, so no time counts in which all nodes were off.
     fn missed_by_others_for(&self, gone: &Store) -> Duration {
+        let answering = || self.around.stores.iter().filter(|it| self.can_reach(it.id));
+        // The newest date of the log that is known here. After a start, it is the date of that start.
+        let present = answering().map(|it| it.heard).max().unwrap_or(0);
+        let silence = Duration::from_millis(present.saturating_sub(gone.heard));
         let time = |witness: &Store| {
-            let silence = Duration::from_millis(witness.heard.saturating_sub(gone.heard));
-            let wait_left = Duration::from_millis(witness.repair.saturating_sub(witness.heard));
+            let wait_left = Duration::from_millis(witness.repair.saturating_sub(present));
             let waited = self.wait_for(&witness.missing).saturating_sub(wait_left);
             // A report has only one time for all missing stores. If that is over, only the silence tells them apart.
             match wait_left.is_zero() {
@@ -111,8 +114,7 @@ impl Keeper {
                 false => silence.min(waited),
             }
         };
-        let is_witness = |it: &&Store| self.can_reach(it.id) && it.missing.contains(&gone.id);
-        let witnesses = self.around.stores.iter().filter(is_witness);
+        let witnesses = answering().filter(|it| it.missing.contains(&gone.id));
         witnesses.map(time).max().unwrap_or_default()
     }
 

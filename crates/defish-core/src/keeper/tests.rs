@@ -183,7 +183,9 @@ fn the_time_for_which_others_have_missed_a_store_counts() {
         let Around { stores, index, .. } = &mut keeper.around;
         index.held = [(4, 9), (5, 9)].into();
         stores[1].missing = vec![4, 5];
-        (stores[1].heard, stores[1].repair) = (now * 60_000, (now + wait_left) * 60_000);
+        // That report is a minute older than the start of store 1.
+        (stores[0].heard, stores[1].heard) = (now * 60_000, (now - 1) * 60_000);
+        stores[1].repair = (now + wait_left) * 60_000;
         [stores[3].heard, stores[4].heard] = silences.map(|it| (now - it) * 60_000);
         keeper.around.reachable = reachable.into();
         keeper.note_missing_stores(Duration::from_mins(now));
