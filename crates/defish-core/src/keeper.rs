@@ -37,10 +37,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{mem, time::Duration};
 
 pub use self::pace::{Pace, pause_beside_clients};
-pub use self::reports::{is_away, rank_in_report};
+pub use self::reports::{REPORT_AGE_MAX_MS, is_away, rank_in_report};
 pub use self::tasks::{Around, Done, Job, OnDisk, Task};
 use crate::limits::{FULL_FOR_REPAIR, RECORDS, has_room};
 use crate::model::{Part, Reply, Report, Started, Take};
+
+/// Is added to the host's clock, which may begin at zero: a store may have been missing since before this start.
+const CLOCK_OFFSET: Duration = Duration::from_hours(365 * 24);
 
 /// The parts that need another holder and could be copied to this store, as a walk has seen them.
 #[derive(Debug, Default)]
@@ -147,11 +150,12 @@ impl Keeper {
 
     /// One step of the *keeper*, which repairs and cleans up one *store* (the folder on one node with copies of *parts*, the pieces of
     /// files). The keeper does no I/O: the caller performs the returned task, and passes the result as `done` to the next call. `now`
-    /// is a monotonic clock. It should begin far above zero, because a store may have been missing since before this start.
+    /// is a monotonic clock.
     ///
     /// The keeper scans all part ids page by page (a *walk*), and compares the disk with the file index in the Raft log. The arms
     /// below are the steps for one page, in order.
     pub fn next(&mut self, now: Duration, done: Done) -> Task {
+        let now = CLOCK_OFFSET + now;
         // The kind of the result tells which step has just ended.
         match done {
             // Step 1: ask which stores are reachable, how full the disk is, and which parts have newly arrived on it.

@@ -1,6 +1,6 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use defish_core::keeper::{Pace, is_away, pause_beside_clients, rank_in_report};
+use defish_core::keeper::{Pace, REPORT_AGE_MAX_MS, is_away, pause_beside_clients, rank_in_report};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
 use defish_core::model::{self, Question, Store, Stores};
 use serde::Serialize;
@@ -60,9 +60,6 @@ const COMPARING: &str = "has started, and still looks for copies that it lacks: 
 
 /// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
 const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
-
-/// A store reports once in a minute. A report that is so much older than another one says nothing about the present.
-const REPORT_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
 const CLOCK_ERROR_MAX_MS: u64 = 15 * 60 * 1000;

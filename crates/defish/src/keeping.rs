@@ -17,9 +17,6 @@ use crate::label::{Label, RENAMED};
 use crate::node::Node;
 use crate::reading::block_at;
 
-/// The keeper's clock begins here, so that it can also name earlier times: see [`Keeper::next`].
-const CLOCK_AT_START: Duration = Duration::from_hours(365 * 24);
-
 /// A check gives up when so many blocks could not be repaired. Each attempt may wait for all other stores.
 const UNREPAIRED_BLOCKS_MAX: usize = 8;
 
@@ -41,11 +38,10 @@ impl Node {
     /// The index refuses this store's reports, or the disk fails. The process must restart then. It never returns `Ok`.
     pub async fn run_keeper(&self, started: Started, pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.disk);
-        let now = || CLOCK_AT_START + begun.elapsed();
         let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
         let (mut done, mut reachable) = (Done::Nothing, Vec::new());
         loop {
-            done = match keeper.next(now(), done) {
+            done = match keeper.next(begun.elapsed(), done) {
                 // Finds out which stores are reachable, how full the disk is, and which parts are new on it.
                 Task::LookAround => {
                     let around = self.look_around(&mut reachable).await;

@@ -10,6 +10,10 @@ use crate::model::Store;
 /// finds a copy gone counts as failed, and the next one makes the copy anew.
 const FAILED_WALKS_TO_REPORT: u32 = 3;
 
+/// A store reports once in a minute. A report that is so much older than another one says nothing about the present: its store may
+/// hang, or the date of the log may have jumped.
+pub const REPORT_AGE_MAX_MS: u64 = 5 * 60 * 1000;
+
 /// A report has the time of the repair for only one of the missing stores: the one with the lowest rank. Stores with copies come first,
 /// then empty ones, and last those that leave, because nobody waits for them.
 pub fn rank_in_report(is_leaving: bool, is_empty: bool) -> impl Ord {
@@ -108,13 +112,14 @@ impl Keeper {
         let time = |witness: &Store| {
             let wait_left = Duration::from_millis(witness.repair.saturating_sub(present));
             let waited = self.wait_for(&witness.missing).saturating_sub(wait_left);
-            // A report has only one time for all missing stores. If that is over, only the silence tells them apart.
+            // A report has only one time for all missing stores. If that is over, use the time since the last report of `gone`.
             match wait_left.is_zero() {
                 true => silence,
                 false => silence.min(waited),
             }
         };
-        let witnesses = answering().filter(|it| it.missing.contains(&gone.id));
+        let is_recent = |it: &Store| present - it.heard <= REPORT_AGE_MAX_MS;
+        let witnesses = answering().filter(|it| is_recent(it) && it.missing.contains(&gone.id));
         witnesses.map(time).max().unwrap_or_default()
     }
 

@@ -34,7 +34,7 @@ fn the_keeper_does_not_rest_while_it_settles_many_new_parts() {
     let open_ticket = with(false, None);
     for (disposal, left) in [(&recorded, 0), (&late, 0), (&open_ticket, 5 * RECORDS)] {
         let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
-        keeper.page_from = None;
+        (keeper.page_from, keeper.walk_ended) = (None, CLOCK_OFFSET);
         keeper.arrived = (1..=5 * RECORDS as u64).collect();
         let (mut done, mut taken) = (Done::Nothing, BTreeSet::new());
         let rests = (0..100).any(|_| {
@@ -574,8 +574,7 @@ fn a_repair_that_has_often_failed_is_tried_soon_when_there_is_a_new_source() {
     let minutes = |change: fn(&mut Around)| {
         let mut keeper = keeper_that_has_missed_a_part();
         (keeper.failed_walks, keeper.around.index.damaged) = (4, 2);
-        (keeper.walk_ended, keeper.pace.gone) = (Duration::from_mins(7), Duration::from_hours(1));
-        keeper.note_missing_stores(Duration::ZERO);
+        keeper.note_missing_stores(CLOCK_OFFSET);
         let mut around = keeper.around.clone();
         change(&mut around);
         keeper.next(Duration::ZERO, Done::Around(around));
@@ -593,6 +592,7 @@ fn keeper_that_has_missed_a_part() -> Keeper {
     keeper.begin_walk_if_due(Duration::ZERO);
     (keeper.page_from, keeper.around.index.on_two) = (None, 1);
     keeper.around.index.held = [(1, 1), (2, 1)].into();
+    keeper.walk_ended = CLOCK_OFFSET;
     keeper
 }
 

@@ -106,3 +106,28 @@ fn a_store_that_starts_does_not_begin_the_wait_for_dead_ones_anew() {
         }
     }
 }
+
+#[test]
+fn the_time_in_which_all_stores_were_off_is_no_part_of_the_wait() {
+    // The clocks may be set only when two stores have reported already.
+    for does_date_jump in [false, true] {
+        let mut world = World::new(5, 0);
+        (0..FILES).for_each(|tag| drop(world.put(&tag.to_string(), tag)));
+        world.pass(HOUR, 2);
+        (0..5).for_each(|at| world.crash(at));
+        let [before, after] = [!does_date_jump, does_date_jump].map(|it| 8 * HOUR * it.into());
+        world.now += before;
+        (0..2).for_each(|at| world.start(at));
+        (0..2).for_each(|at| world.work(at));
+        world.now += after;
+        world.start(2);
+        let held = crate::index_of(&world.state).held;
+        // Only the last of them works: for the others, the jump looks like time that has passed.
+        let first_copy = (0..100).find(|_| {
+            world.work(2);
+            world.now += MINUTE;
+            crate::index_of(&world.state).held != held
+        });
+        assert_eq!(first_copy, Some(60), "{does_date_jump}");
+    }
+}

@@ -53,6 +53,8 @@ pub struct Node {
     pub monday: Disk,
     pub start: u64,
     pub keeper: Option<Keeper>,
+    /// The clock of the keeper begins here, as that of a process does.
+    started: Duration,
     done: Option<Done>,
     wakes: Duration,
     arrived: Vec<u64>,
@@ -159,7 +161,7 @@ impl World {
             &node.disk.cluster,
             pace,
         ));
-        node.start = started.start;
+        (node.start, node.started) = (started.start, self.now);
         (node.up, node.done, node.wakes) = (true, None, Duration::ZERO);
         node.arrived.clear();
     }
@@ -411,7 +413,8 @@ impl World {
             return;
         }
         let done = node.done.take().unwrap_or(Done::Nothing);
-        let task = node.keeper.as_mut().unwrap().next(self.now, done);
+        let uptime = self.now - node.started;
+        let task = node.keeper.as_mut().unwrap().next(uptime, done);
         let done = self.perform(at, task);
         self.nodes[at].done = Some(done);
     }
