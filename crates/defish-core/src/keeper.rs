@@ -37,7 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{mem, time::Duration};
 
 pub use self::pace::{Pace, pause_beside_clients};
-pub use self::reports::{REPORT_AGE_MAX_MS, is_away, rank_in_report};
+pub use self::reports::{REPORT_AGE_MAX_MS, has_stopped_reporting, is_away, rank_in_report};
 pub use self::tasks::{Around, Done, Job, OnDisk, Task};
 use crate::limits::{FULL_FOR_REPAIR, RECORDS, has_room};
 use crate::model::{Part, Reply, Report, Started, Take};

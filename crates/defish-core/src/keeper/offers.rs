@@ -1,6 +1,6 @@
 //! Which parts this store offers to hold, and in whose place.
 
-use super::{Job, Keeper};
+use super::{Job, Keeper, has_stopped_reporting};
 use crate::limits::{COPIES, FULL_FOR_REPAIR, has_room};
 use crate::model::{Part, Store, Take};
 use crate::placing::preferred_stores;
@@ -53,9 +53,11 @@ impl Keeper {
             !self.given_up.contains(&store.id) && (holds(store) || self.fits(store, part, needed))
         };
         let due = preferred_stores(id, self.around.stores.iter().filter(can_hold)).into_iter();
-        // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures. And while a repair
-        // is stuck, one store after another does.
-        let is_any_failing = due.clone().take(COPIES).any(|it| it.failing && !holds(it));
+        // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures, or does not
+        // report. And while a repair is stuck, one store after another does.
+        let newest = self.newest_report();
+        let fails = |it: &Store| it.failing || has_stopped_reporting(it, newest);
+        let is_any_failing = due.clone().take(COPIES).any(|it| !holds(it) && fails(it));
         let periods_stuck = self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1);
         let extra_stores = match self.needs_holder(part) {
             true => (periods_stuck as usize).max(is_any_failing.into()),

@@ -14,6 +14,11 @@ const FAILED_WALKS_TO_REPORT: u32 = 3;
 /// hang, or the date of the log may have jumped.
 pub const REPORT_AGE_MAX_MS: u64 = 5 * 60 * 1000;
 
+/// Whether the last report of a store is much older than the `newest` one. The first entries of a new cluster have no date.
+pub fn has_stopped_reporting(store: &Store, newest: u64) -> bool {
+    store.heard > 0 && newest.saturating_sub(store.heard) > REPORT_AGE_MAX_MS
+}
+
 /// A report has the time of the repair for only one of the missing stores: the one with the lowest rank. Stores with copies come first,
 /// then empty ones, and last those that leave, because nobody waits for them.
 pub fn rank_in_report(is_leaving: bool, is_empty: bool) -> impl Ord {
@@ -57,6 +62,8 @@ impl Keeper {
         // A restart forgets the undecided parts, so the keeper repeats what the log has recorded until the disk is compared.
         let was_recorded = is_comparing && own.is_some_and(|it| it.has_aside);
         let has_aside = self.around.has_aside || has_undecided || was_recorded;
+        // The index will refuse the report, and the store starts again. Until then, its node cannot take uploads.
+        let is_off_list = own.is_none();
         let is_aside_unknown = own.is_some_and(|it| it.has_aside != has_aside);
         let report = &mut self.report;
         let room =
@@ -65,6 +72,7 @@ impl Keeper {
             || !report.lacks.is_empty()
             || (&report.missing, report.failing) != (&missing, failing)
             || is_aside_unknown
+            || is_off_list
             || room((report.bytes, report.free)) != room(disk);
         let must_repeat = self.is_report_in_doubt && !test_removes_rule!(ReportsInOrder);
         if !must_repeat && !has_news && now < self.next_report {
@@ -105,9 +113,7 @@ impl Keeper {
     /// For how long the stores that answer have missed `gone`, by their reports. So a store that joins or restarts does not begin the
     /// wait anew. A start erases the last report of a store, so no time counts in which all nodes were off.
     fn missed_by_others_for(&self, gone: &Store) -> Duration {
-        let answering = || self.around.stores.iter().filter(|it| self.can_reach(it.id));
-        // The newest date of the log that is known here. After a start, it is the date of that start.
-        let present = answering().map(|it| it.heard).max().unwrap_or(0);
+        let present = self.newest_report();
         let silence = Duration::from_millis(present.saturating_sub(gone.heard));
         let time = |witness: &Store| {
             let wait_left = Duration::from_millis(witness.repair.saturating_sub(present));
@@ -118,9 +124,18 @@ impl Keeper {
                 false => silence.min(waited),
             }
         };
-        let is_recent = |it: &Store| present - it.heard <= REPORT_AGE_MAX_MS;
-        let witnesses = answering().filter(|it| is_recent(it) && it.missing.contains(&gone.id));
+        let is_witness = |it: &&Store| {
+            let is_recent = it.heard.abs_diff(present) <= REPORT_AGE_MAX_MS;
+            self.can_reach(it.id) && is_recent && it.missing.contains(&gone.id)
+        };
+        let witnesses = self.around.stores.iter().filter(is_witness);
         witnesses.map(time).max().unwrap_or_default()
+    }
+
+    /// The date of the newest report or start of a store that answers.
+    pub(super) fn newest_report(&self) -> u64 {
+        let answering = self.around.stores.iter().filter(|it| self.can_reach(it.id));
+        answering.map(|it| it.heard).max().unwrap_or(0)
     }
 
     /// When the copies of a store that has been missing since this time are made anew.

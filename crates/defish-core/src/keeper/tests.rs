@@ -6,11 +6,11 @@ use crate::model::*;
 
 #[test]
 fn a_disk_that_has_become_full_or_has_room_again_is_reported_at_once() {
-    let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+    let mut keeper = keeper_among(1, [500; 4]);
     let is_reported = |free: u64| {
         let around = Around {
             disk: (1000, free),
-            ..Around::default()
+            ..keeper.around.clone()
         };
         let task = keeper.next(Duration::ZERO, Done::Around(around));
         keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
@@ -721,10 +721,10 @@ fn parts_that_are_written_during_a_walk_are_copied_in_the_next_one() {
 
 #[test]
 fn the_end_of_the_first_walk_is_reported_at_once() {
-    let mut keeper = Keeper::new(1, &Started::default(), b"", Pace::default());
+    let mut keeper = keeper_among(1, [500; 4]);
     let is_reported = [(); 2].map(|()| {
         keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
-        keeper.page_to = u64::MAX;
+        (keeper.page_from, keeper.page_to) = (Some(0), u64::MAX);
         keeper.advance_walk(Duration::ZERO);
         matches!(keeper.report_if_due(Duration::ZERO), Task::Send(it) if it.compared)
     });
@@ -767,6 +767,30 @@ fn the_next_store_helps_one_that_reports_failed_repairs() {
     assert_eq!(copied(1, [1, 2, 5]), its_share, "store 1 has its copies");
     assert_eq!(copied(4, [1, 2, 5]), its_share, "it is no help");
     assert_eq!(copied(3, [1, 2, 3]), its_share, "no copy is lost");
+}
+
+#[test]
+fn the_next_store_helps_one_that_answers_and_does_not_report() {
+    let copied = [REPORT_AGE_MAX_MS, REPORT_AGE_MAX_MS + 1].map(|later| {
+        let mut keeper = keeper_among(4, [1000; 4]);
+        keeper.around.stores[2].heard = 1;
+        keeper.around.stores[3].heard = 1 + later;
+        (0..50).for_each(|id| keeper.plan_copy(id, part_with_a_lost_copy()));
+        keeper.jobs.len()
+    });
+    assert!(copied[0] < 50 && copied[1] == 50, "{copied:?}");
+}
+
+#[test]
+fn a_store_that_is_off_the_list_begins_again_at_once() {
+    let is_reported = [2, 1].map(|forgotten| {
+        let mut keeper = keeper_among(1, [1000; 4]);
+        keeper.report_if_due(Duration::ZERO);
+        keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())));
+        keeper.around.stores.retain(|it| it.id != forgotten);
+        matches!(keeper.report_if_due(Duration::ZERO), Task::Send(_))
+    });
+    assert_eq!(is_reported, [false, true]);
 }
 
 #[test]
