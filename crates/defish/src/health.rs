@@ -1,8 +1,10 @@
 //! How the file store is, as its stores have told the log: what `defish status` and `/metrics` say.
 
-use defish_core::keeper::{Pace, REPORT_AGE_MAX_MS, is_away, pause_beside_clients, rank_in_report};
+use defish_core::keeper::{
+    Pace, REPORT_AGE_MAX_MS, has_stopped_reporting, is_away, pause_beside_clients, rank_in_report,
+};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIES};
-use defish_core::model::{self, Question, Store, Stores};
+use defish_core::model::{self, Part, Question, Store, Stores, UploadPart};
 use serde::Serialize;
 
 use crate::index::{IndexClient, IndexResult};
@@ -54,6 +56,10 @@ const REPLACED: &str = "a disk was emptied or replaced, and its copies are not a
 /// The warning about a store that is [`Store::failing`].
 const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
+
+/// The warning about a store that answers and does not report, while copies are short. Its `raft` or its disk may hang.
+const NOT_REPORTING: &str = "has not reported for five minutes, and the repair may wait for it. Unless it copies a very large part, \
+    read its log, and run `raft-client status`";
 
 /// The warning about a store that is not [`Store::compared`]. It may have come back with an older disk.
 const COMPARING: &str = "has started, and still looks for copies that it lacks: remove no other node until this warning ends";
@@ -169,11 +175,18 @@ impl Health {
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
+        let newest = trusted_reports.iter().map(|it| it.heard).max().unwrap_or(0);
+        let (is_short, mut is_any_late) = (copies_short + index.lacking_holders() > 0, false);
         for (store, row) in stores.iter().zip(&store_rows) {
+            let is_late =
+                is_short && row.stays_and_answers() && has_stopped_reporting(store, newest);
+            is_any_late |= is_late;
             // The first entries of a new cluster have no date.
             if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
                 let advice = "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
                 warnings.push(format!("{} {advice}", store.node));
+            } else if is_late {
+                warnings.push(format!("{} {NOT_REPORTING}", store.node));
             } else if !row.is_away && row.is_comparing && row.copies > 0 {
                 warnings.push(format!("{} {COMPARING}", store.node));
             }
@@ -228,7 +241,7 @@ impl Health {
         let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
             0 => Some(0),
-            _ if !is_repairable || !failing.is_empty() || takers < COPIES => None,
+            _ if !is_repairable || !failing.is_empty() || is_any_late || takers < COPIES => None,
             short => Some(repair_begins_s + repair_seconds(index, short, takers)),
         };
         Health {
@@ -246,6 +259,29 @@ impl Health {
     /// Whether this is one of the warnings.
     pub fn warns(&self, warning: &str) -> bool {
         self.look.iter().any(|it| it == warning)
+    }
+
+    /// Whether the last copy of a part is damaged, or its holders are all gone for good: off the list of stores, or away and told to
+    /// leave.
+    pub fn is_lost(&self, part: &Part) -> bool {
+        let is_gone = |it: &StoreHealth| it.is_away && it.is_leaving;
+        let mut others = self.stores.iter().filter(|it| !is_gone(it));
+        part.damaged || !others.any(|it| part.is_on(it.store))
+    }
+
+    /// The number of the first of these parts of an upload that [is lost](Self::is_lost).
+    pub async fn first_lost(
+        &self,
+        index: &IndexClient,
+        parts: &[UploadPart],
+    ) -> IndexResult<Option<u32>> {
+        // The records of 10,000 parts can have 20 MiB, and are seldom needed.
+        if self.copies_short == 0 {
+            return Ok(None);
+        }
+        let records = index.parts(parts.iter().map(|it| it.id).collect()).await?;
+        let is_lost = |it: &&UploadPart| records.get(&it.id).is_some_and(|it| self.is_lost(it));
+        Ok(parts.iter().find(is_lost).map(|it| it.number))
     }
 
     /// Why the disk of a store may still be needed, although the log counts no copy on it.
@@ -788,6 +824,18 @@ mod tests {
         );
         let later = Health::at(4 * SILENCE_MAX_MS / 1000, &index, &stores);
         assert_eq!(later.look.len(), 5, "all are silent");
+    }
+
+    #[test]
+    fn a_store_that_does_not_report_is_named_soon_if_a_repair_may_wait_for_it() {
+        for (away, is_named) in [(&[][..], false), (&[5], true)] {
+            let (index, mut stores) = five(away);
+            let others = stores[1..4].iter_mut();
+            others.for_each(|it| it.heard += REPORT_AGE_MAX_MS);
+            let health = Health::at(0, &index, &stores);
+            assert_eq!(health.warns(&format!("n1 {NOT_REPORTING}")), is_named);
+            assert_eq!(health.whole_in_s.is_none(), is_named);
+        }
     }
 
     #[test]

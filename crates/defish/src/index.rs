@@ -7,11 +7,10 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
-use defish_core::limits::RECORDS;
-use defish_core::limits::TICKETS;
+use defish_core::limits::{PARTS, RECORDS, TICKETS};
 use defish_core::model::{
-    Command, Found, Holder, Ids, Key, NotDone, Order, Part, Parts, Path, Query, Question, Refusal,
-    Reply, Store, Stores, Why,
+    Command, Found, Holder, Ids, Key, ListParts, NotDone, Order, Part, Parts, Path, Query,
+    Question, Refusal, Reply, Store, Stores, UploadOf, UploadParts, Why,
 };
 use raft_client::{Client, ClientError, Credentials, Endpoint, Options, connect, parse_endpoints};
 use state_machine_sdk::stored::Reader;
@@ -317,6 +316,13 @@ impl IndexClient {
     /// What is at a path, with everything that was acknowledged before. It is refused if there is no such bucket.
     pub async fn find(&self, bucket: &str, key: &str) -> IndexResult<Found> {
         self.query(Question::Find(Path::new(bucket, 0, key))).await
+    }
+
+    /// An open upload with all its parts, with everything that was acknowledged before.
+    pub async fn parts_of_upload(&self, of: UploadOf) -> IndexResult<UploadParts> {
+        let (after, most) = (0, PARTS);
+        self.query(Question::UploadParts(ListParts { of, after, most }))
+            .await
     }
 
     /// The records of parts by their ids, with everything that was acknowledged before.

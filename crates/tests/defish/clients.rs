@@ -89,12 +89,13 @@ fn clients_that_nobody_here_wrote_find_everything_as_s3_has_it() {
 }
 
 /// Begins a request like `GET /photos?uploads=` to a node, and does not wait for the answer.
-fn send(files: &Files, node: usize, key: &Key, line: &'static str, body: &[u8]) -> Sent {
+fn send(files: &Files, node: usize, key: &Key, line: &str, body: &[u8]) -> Sent {
     let at = (files.cluster.node(node).ip, 6006).into();
     let (mut client, body) = (Client::new(at, key.clone(), SOON), body.to_vec());
-    let (method, address) = line.split_once(' ').unwrap();
-    let (path, query) = address.split_once('?').unwrap_or((address, ""));
+    let line = line.to_owned();
     files.cluster.spawn(async move {
+        let (method, address) = line.split_once(' ').unwrap();
+        let (path, query) = address.split_once('?').unwrap_or((address, ""));
         let request = Request {
             method,
             path,
@@ -140,6 +141,42 @@ fn a_writer_may_make_only_a_bucket_that_is_there_already() {
         let sent = send(&files, 1, &new_key_with(&files, 1, option), line, b"");
         assert_eq!(answer_to(&files, sent).status, status, "{option} {line}");
     }
+}
+
+#[test]
+fn an_upload_that_has_lost_a_part_is_named_and_replaces_no_file() {
+    let mut files = Files::started(1);
+    let key = new_key(&files, 1);
+    let ask = |it: &Files, line: &str, body: &[u8]| answer_to(it, send(it, 1, &key, line, body));
+    ask(&files, "PUT /photos", b"");
+    ask(&files, "PUT /photos/cat", b"old");
+    let begin = |it: &Files| ask(it, "POST /photos/cat?uploads=", b"").between("UploadId");
+    let [other, id] = [(); 2].map(|()| begin(&files).unwrap());
+    let put_part = format!("PUT /photos/cat?partNumber=1&uploadId={id}");
+    let etag = ask(&files, &put_part, b"new").etag;
+    files.cluster.kill(1);
+    fs::remove_dir_all(files.cluster.data(1).join("files")).unwrap();
+    files.cluster.start(1);
+    let said = files.cluster.eventually("it is named", SOON, |_| {
+        let listed = files.run(1, &["ls", "--damaged"]);
+        // A script would take a name on standard output for that of a damaged file.
+        assert_eq!(listed.stdout, b"");
+        let said = String::from_utf8(listed.stderr).unwrap();
+        said.contains(&format!("upload {id} ")).then_some(said)
+    });
+    assert!(!said.contains(&format!("upload {other} ")), "{said}");
+    files.cluster.eventually("it serves", SOON, |it| {
+        TcpStream::connect((it.node(1).ip, 6006)).ok()
+    });
+    let part = format!("<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>");
+    let list = format!("<CompleteMultipartUpload>{part}</CompleteMultipartUpload>");
+    let complete = format!("POST /photos/cat?uploadId={id}");
+    let refused = ask(&files, &complete, list.as_bytes());
+    assert_eq!(refused.between("Code").unwrap(), "InvalidPart");
+    assert_eq!(ask(&files, "GET /photos/cat", b"").body, b"old");
+    ask(&files, &put_part, b"new");
+    assert_eq!(ask(&files, &complete, list.as_bytes()).status, 200);
+    assert_eq!(ask(&files, "GET /photos/cat", b"").body, b"new");
 }
 
 /// The files of the parts on the disk of a node.

@@ -1,6 +1,6 @@
 //! Uploads in parts: how they begin, and how they become files.
 
-use defish_core::limits::{INLINE_BYTES, PARTS};
+use defish_core::limits::INLINE_BYTES;
 use defish_core::model::{
     BeginUpload, Complete, Condition, File, Headers, ListParts, Named, Order, Path, Question,
     UploadOf, UploadPart, UploadParts, Why,
@@ -17,7 +17,7 @@ use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
 use super::xml::Xml;
-use crate::{checksum::crc_algorithm, hex, node::Node};
+use crate::{checksum::crc_algorithm, health::Health, hex, node::Node};
 
 impl Node {
     /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
@@ -102,12 +102,10 @@ impl Node {
             parts,
             headers: Headers::new(),
         };
-        let (of, after, most) = (complete.of.clone(), 0, PARTS);
-        let all_parts = Question::UploadParts(ListParts { of, after, most });
         // The condition is judged first. If the upload is still open afterwards, the judged file was not made by an earlier attempt.
         let condition = self.write_condition(request).await;
         // All that the answer needs is read before the command. If a later query failed, its error would say that nothing was changed.
-        let mut file = match self.index.query(all_parts).await {
+        let mut file = match self.index.parts_of_upload(complete.of.clone()).await {
             // This may be a retry for an upload that is complete. Then the command gets the earlier answer, and else a refusal.
             Err(error) if error.is(Why::NoSuchUpload) => {
                 complete.parts.clear();
@@ -121,6 +119,7 @@ impl Node {
                 let kept = file.inline.clone().unwrap_or_default();
                 let chosen = listed.iter().map(|it| uploaded_part(it, &parts));
                 let chosen = chosen.collect::<S3Result<Vec<_>>>()?;
+                self.refuse_lost_parts(&chosen).await?;
                 let checksum = whole_checksum(request, &file, chosen).await?;
                 complete.headers.extend(as_header(&checksum));
                 complete.condition = match Conditions::of(request).restrict_write() {
@@ -146,6 +145,16 @@ impl Node {
             xml.add("ETag", format_args!("\"{etag}\""));
             xml.add_checksums(checksums(&file));
         })
+    }
+
+    /// A file that nobody can read must not replace a good one. Its client may still have the bytes.
+    async fn refuse_lost_parts(&self, parts: &[UploadPart]) -> S3Result<()> {
+        let health = Health::query(&self.index).await?;
+        let sentence = "has no good copy left. Nothing was changed: upload that part again";
+        match health.first_lost(&self.index, parts).await? {
+            Some(number) => Err(s3_error!(InvalidPart, "part {number} {sentence}")),
+            None => Ok(()),
+        }
     }
 }
 

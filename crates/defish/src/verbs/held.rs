@@ -5,7 +5,7 @@ use std::io::{Write as _, stdout};
 
 use anyhow::{Context as _, Result, bail};
 use defish_core::limits::RECORDS;
-use defish_core::model::{Buckets, List, Listed, Listing, Part, Question, Why};
+use defish_core::model::{Buckets, List, Listed, Listing, Part, Path, Question, UploadOf, Why};
 
 use super::{printable, remote::bare_name};
 use crate::health::{Health, NONE_STARTED};
@@ -27,28 +27,31 @@ pub async fn ls(index: &IndexClient, remote: &str) -> Result<()> {
         let names = BTreeSet::from_iter(files.chain(page.prefixes));
         names.iter().try_for_each(|it| print_name(bucket, it))
     };
-    for_each_page(index, bucket, key, "/", print).await
+    let mut list = List::default();
+    (list.prefix, list.delimiter) = (key.into(), "/".into());
+    for_each_page(index, bucket, list, print).await
 }
 
 fn print_name(bucket: &str, key: &str) -> Result<()> {
     Ok(writeln!(stdout(), "{bucket}/{}", printable(key))?)
 }
 
-/// Lists the names with this prefix, as S3 does.
+/// Lists the files or the uploads of a bucket, as S3 does.
 async fn for_each_page(
     index: &IndexClient,
     bucket: &str,
-    prefix: &str,
-    delimiter: &str,
+    mut list: List,
     mut each: impl AsyncFnMut(Listing) -> Result<()>,
 ) -> Result<()> {
-    let mut list = List::default();
     (list.bucket, list.most) = (bucket.into(), RECORDS as u32);
-    (list.prefix, list.delimiter) = (prefix.into(), delimiter.into());
     loop {
         let page: Listing = index.query(Question::List(list.clone())).await?;
         let has_more = page.more;
         list.after.clone_from(&page.last);
+        list.after_upload = match page.skipped_upload {
+            0 => page.files.last().map_or(0, |it| it.file.id),
+            skipped => skipped,
+        };
         each(page).await?;
         if !has_more {
             return Ok(());
@@ -94,29 +97,66 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
         let known = Vec::from_iter(stores.iter().map(|it| &*it.node)).join(", ");
         bail!("no node {node:?} has a store. There are: {known}");
     }
-    print_files_with(index, |part| store_ids.iter().any(|it| part.is_on(*it))).await
+    let is_held = |part: &Part| store_ids.iter().any(|it| part.is_on(*it));
+    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_held).await;
+    for_all_buckets(index, List::default(), print).await
 }
 
-/// `defish ls --damaged`: prints the files with a part that is damaged, or whose holders are all gone for good: off the list of
-/// stores, or away and told to leave. Such a store stays on the list until these files are deleted or written again.
+/// `defish ls --damaged`: prints the files with a part that [is lost](Health::is_lost). A store that leaves stays on the list until
+/// these files are deleted or written again.
 pub async fn print_damaged(index: &IndexClient) -> Result<()> {
     let health = Health::query(index).await?;
     if health.warns(NONE_STARTED) {
         output::complain(NONE_STARTED);
     }
-    let mut stores = health.stores;
-    stores.retain(|it| !(it.is_away && it.is_leaving));
-    let has_holder = |part: &Part| stores.iter().any(|it| part.is_on(it.store));
-    print_files_with(index, |part| part.damaged || !has_holder(part)).await
+    let is_lost = |part: &Part| health.is_lost(part);
+    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_lost).await;
+    for_all_buckets(index, List::default(), print).await?;
+    let uploads = List {
+        uploads: true,
+        ..List::default()
+    };
+    let warn = async |at: &Path, page| warn_of_uploads(index, &health, at, page).await;
+    for_all_buckets(index, uploads, warn).await
 }
 
-/// Prints `BUCKET/NAME` for each file that has a `wanted` part. It lists all files of all buckets from the index, page by page.
-async fn print_files_with(index: &IndexClient, wanted: impl Fn(&Part) -> bool) -> Result<()> {
+/// Names those of the open `uploads` that have lost a part. They are not on standard output: a file with the same name may be good.
+async fn warn_of_uploads(
+    index: &IndexClient,
+    health: &Health,
+    at: &Path,
+    uploads: Vec<Listed>,
+) -> Result<()> {
+    let bucket = &at.bucket;
+    for Listed { key, file } in uploads {
+        let (path, upload) = (Path::new(bucket, at.created, &key), file.id);
+        let parts = match index.parts_of_upload(UploadOf { path, upload }).await {
+            Err(error) if error.is(Why::NoSuchUpload) => continue,
+            parts => parts?,
+        };
+        if let Some(number) = health.first_lost(index, &parts.parts).await? {
+            output::complain(format_args!(
+                "the open upload {upload} to {bucket}/{} has lost its part {number}: send that part again, or run `aws s3api \
+                 abort-multipart-upload`",
+                printable(&key)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Calls `each` with the path of a bucket and one page of its `list`, for all pages of all buckets.
+async fn for_all_buckets(
+    index: &IndexClient,
+    list: List,
+    each: impl AsyncFn(&Path, Vec<Listed>) -> Result<()>,
+) -> Result<()> {
     let Buckets { buckets } = index.query(Question::Buckets(())).await?;
     let is_bucket_gone = |error: &IndexError| error.is(Why::NoSuchBucket);
-    for bucket in buckets.into_keys() {
-        let print = async |page: Listing| print_page(index, &bucket, page.files, &wanted).await;
-        match for_each_page(index, &bucket, "", "", print).await {
+    for (name, bucket) in buckets {
+        let path = Path::new(&name, bucket.created, "");
+        let each = async |page: Listing| each(&path, page.files).await;
+        match for_each_page(index, &name, list.clone(), each).await {
             // Somebody has deleted it meanwhile.
             Err(error) if error.downcast_ref().is_some_and(is_bucket_gone) => {}
             listed => listed?,
