@@ -57,9 +57,9 @@ const REPLACED: &str = "a disk was emptied or replaced, and its copies are not a
 const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
 
-/// The warning about a store that answers and does not report, while copies are short. Its `raft` or its disk may hang.
-const NOT_REPORTING: &str = "has not reported for five minutes, and the repair may wait for it. Unless it copies a very large part, \
-    read its log, and run `raft-client status`";
+/// The warning about a store that answers and does not report, while copies are to be made. Its `raft` or its disk may hang.
+const NOT_REPORTING: &str = "has not reported for five minutes, and the repair may wait for it. Read its log, and run \
+    `raft-client status`. It may only be busy with a very large part";
 
 /// The warning about a store that is not [`Store::compared`]. It may have come back with an older disk.
 const COMPARING: &str = "has started, and still looks for copies that it lacks: remove no other node until this warning ends";
@@ -176,10 +176,12 @@ impl Health {
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
         let newest = trusted_reports.iter().map(|it| it.heard).max().unwrap_or(0);
-        let (is_short, mut is_any_late) = (copies_short + index.lacking_holders() > 0, false);
+        let is_any_leaving = store_rows.iter().any(|it| it.is_leaving && !it.has_left());
+        let needs_copies = copies_short + index.lacking_holders() > 0 || is_any_leaving;
+        let mut is_any_late = false;
         for (store, row) in stores.iter().zip(&store_rows) {
             let is_late =
-                is_short && row.stays_and_answers() && has_stopped_reporting(store, newest);
+                needs_copies && row.stays_and_answers() && has_stopped_reporting(store, newest);
             is_any_late |= is_late;
             // The first entries of a new cluster have no date.
             if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
@@ -269,19 +271,31 @@ impl Health {
         part.damaged || !others.any(|it| part.is_on(it.store))
     }
 
-    /// The number of the first of these parts of an upload that [is lost](Self::is_lost).
-    pub async fn first_lost(
+    /// Whether any part can be [lost](Self::is_lost), as far as the counts tell.
+    pub fn may_have_lost_parts(&self) -> bool {
+        self.warns(DAMAGED) || self.warns(UNREADABLE)
+    }
+
+    /// Says which of these parts of an upload are [lost](Self::is_lost), if any is.
+    pub async fn describe_lost(
         &self,
         index: &IndexClient,
         parts: &[UploadPart],
-    ) -> IndexResult<Option<u32>> {
+    ) -> IndexResult<Option<String>> {
         // The records of 10,000 parts can have 20 MiB, and are seldom needed.
-        if self.copies_short == 0 {
+        if !self.may_have_lost_parts() {
             return Ok(None);
         }
         let records = index.parts(parts.iter().map(|it| it.id).collect()).await?;
         let is_lost = |it: &&UploadPart| records.get(&it.id).is_some_and(|it| self.is_lost(it));
-        Ok(parts.iter().find(is_lost).map(|it| it.number))
+        let mut lost = parts.iter().filter(is_lost);
+        Ok(lost.next().map(|first| match lost.count() {
+            0 => format!("part {} has no good copy left", first.number),
+            more => format!(
+                "part {} and {more} more have no good copy left",
+                first.number
+            ),
+        }))
     }
 
     /// Why the disk of a store may still be needed, although the log counts no copy on it.
@@ -828,13 +842,18 @@ mod tests {
 
     #[test]
     fn a_store_that_does_not_report_is_named_soon_if_a_repair_may_wait_for_it() {
-        for (away, is_named) in [(&[][..], false), (&[5], true)] {
+        for (away, is_leaving, is_named) in [
+            (&[][..], false, false),
+            (&[5], false, true),
+            (&[], true, true),
+        ] {
             let (index, mut stores) = five(away);
-            let others = stores[1..4].iter_mut();
+            stores[1].leaving = is_leaving;
+            let others = stores[1..].iter_mut().filter(|it| !away.contains(&it.id));
             others.for_each(|it| it.heard += REPORT_AGE_MAX_MS);
             let health = Health::at(0, &index, &stores);
             assert_eq!(health.warns(&format!("n1 {NOT_REPORTING}")), is_named);
-            assert_eq!(health.whole_in_s.is_none(), is_named);
+            assert_eq!(health.whole_in_s.is_none(), !away.is_empty());
         }
     }
 

@@ -56,7 +56,8 @@ impl Keeper {
         // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures, or does not
         // report. And while a repair is stuck, one store after another does.
         let newest = self.newest_report();
-        let fails = |it: &Store| it.failing || has_stopped_reporting(it, newest);
+        let is_silent = |it: &Store| self.can_reach(it.id) && has_stopped_reporting(it, newest);
+        let fails = |it: &Store| it.failing || is_silent(it);
         let is_any_failing = due.clone().take(COPIES).any(|it| !holds(it) && fails(it));
         let periods_stuck = self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1);
         let extra_stores = match self.needs_holder(part) {

@@ -771,14 +771,15 @@ fn the_next_store_helps_one_that_reports_failed_repairs() {
 
 #[test]
 fn the_next_store_helps_one_that_answers_and_does_not_report() {
-    let copied = [REPORT_AGE_MAX_MS, REPORT_AGE_MAX_MS + 1].map(|later| {
+    let helps = [(0, 3), (1, 3), (1, 2)].map(|(too_late, last_reachable)| {
         let mut keeper = keeper_among(4, [1000; 4]);
+        keeper.around.reachable = (1..=last_reachable).collect();
         keeper.around.stores[2].heard = 1;
-        keeper.around.stores[3].heard = 1 + later;
+        keeper.around.stores[3].heard = 1 + REPORT_AGE_MAX_MS + too_late;
         (0..50).for_each(|id| keeper.plan_copy(id, part_with_a_lost_copy()));
-        keeper.jobs.len()
+        keeper.jobs.len() == 50
     });
-    assert!(copied[0] < 50 && copied[1] == 50, "{copied:?}");
+    assert_eq!(helps, [false, true, false]);
 }
 
 #[test]

@@ -150,9 +150,11 @@ impl Node {
     /// A file that nobody can read must not replace a good one. Its client may still have the bytes.
     async fn refuse_lost_parts(&self, parts: &[UploadPart]) -> S3Result<()> {
         let health = Health::query(&self.index).await?;
-        let sentence = "has no good copy left. Nothing was changed: upload that part again";
-        match health.first_lost(&self.index, parts).await? {
-            Some(number) => Err(s3_error!(InvalidPart, "part {number} {sentence}")),
+        match health.describe_lost(&self.index, parts).await? {
+            Some(lost) => Err(s3_error!(
+                InvalidPart,
+                "{lost}. Nothing was changed: upload the file again"
+            )),
             None => Ok(()),
         }
     }

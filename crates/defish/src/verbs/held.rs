@@ -109,6 +109,9 @@ pub async fn print_damaged(index: &IndexClient) -> Result<()> {
     if health.warns(NONE_STARTED) {
         output::complain(NONE_STARTED);
     }
+    if !health.may_have_lost_parts() {
+        return Ok(());
+    }
     let is_lost = |part: &Part| health.is_lost(part);
     let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_lost).await;
     for_all_buckets(index, List::default(), print).await?;
@@ -134,10 +137,9 @@ async fn warn_of_uploads(
             Err(error) if error.is(Why::NoSuchUpload) => continue,
             parts => parts?,
         };
-        if let Some(number) = health.first_lost(index, &parts.parts).await? {
+        if let Some(lost) = health.describe_lost(index, &parts.parts).await? {
             output::complain(format_args!(
-                "the open upload {upload} to {bucket}/{} has lost its part {number}: send that part again, or run `aws s3api \
-                 abort-multipart-upload`",
+                "in the open upload {upload} to {bucket}/{}, {lost}: run `aws s3api abort-multipart-upload`, and upload the file again",
                 printable(&key)
             ));
         }
