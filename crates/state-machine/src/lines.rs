@@ -29,6 +29,13 @@ use tracing::{error, info, warn};
 /// The folder, in the data directory, that has a folder for each program that runs.
 const FOLDER: &str = "state-machine-run";
 
+/// This file in [`FOLDER`] has the index of the entry after which a program last wrote more than its answers.
+const EXTRA_OUTPUT_FILE: &str = "extra-output-after";
+
+/// How long a replay waits for that output after that entry. Without a pause, the output would be taken for the next answer, and all
+/// later clients would get the answer to the request before theirs.
+const EXTRA_OUTPUT_WAIT: Duration = Duration::from_secs(1);
+
 /// How long the program may take for one answer. The daemon waits no longer either.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -235,6 +242,10 @@ struct Pause {
 struct Pipes {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
+    /// The last entry that the program has got, or 0.
+    last_entry: u64,
+    /// See [`EXTRA_OUTPUT_FILE`]. `None` after the wait.
+    extra_output_after: Option<u64>,
 }
 
 /// Watches over the program. The requests share it with the watchdog thread and the thread for standard error.
@@ -301,7 +312,13 @@ impl Program {
         let (Some(input), Some(output), Some(errors)) = pipes else {
             anyhow::bail!("the program has no pipes");
         };
-        let output = BufReader::new(output);
+        let noted = fs::read_to_string(parent.join(EXTRA_OUTPUT_FILE));
+        let pipes = Pipes {
+            input,
+            output: BufReader::new(output),
+            last_entry: 0,
+            extra_output_after: noted.ok().and_then(|it| it.parse().ok()),
+        };
         let supervisor = Arc::new(Supervisor {
             group: Mutex::new(group),
             // The request in progress, and its deadline; none yet.
@@ -319,7 +336,7 @@ impl Program {
             version: 1,
             folder,
             lock,
-            pipes: Mutex::new(Pipes { input, output }),
+            pipes: Mutex::new(pipes),
             supervisor,
             errors_logged: Mutex::new(errors_logged),
             // Set after a slow snapshot, to delay the next one.
@@ -371,13 +388,26 @@ impl Program {
         line: &[u8],
     ) -> Result<Outcome, String> {
         let (timeout, bytes_max) = request.limits();
+        let last_entry = pipes.last_entry;
+        if pipes.extra_output_after == Some(last_entry) {
+            pipes.extra_output_after = None;
+            thread::sleep(EXTRA_OUTPUT_WAIT);
+        }
+        if let Request::Execute(entry, _) = request {
+            pipes.last_entry = entry.index;
+        }
         // Set the deadline after which the watchdog thread kills the program.
         self.supervisor.begin(request);
         // Output that is already waiting would be mistaken for the answer to this request.
         let early_output = pipes.read_pending_output();
         if !early_output.is_empty() {
+            let _ = fs::write(
+                self.folder.with_file_name(EXTRA_OUTPUT_FILE),
+                last_entry.to_string(),
+            );
             return Err(format!(
-                "wrote {} before this request was sent. It must answer each line once, and write nothing else",
+                "wrote {} before this request was sent. It must answer each line once, and write nothing else. Correct the program: \
+                 to skip this entry does not help",
                 shown(&early_output)
             ));
         }

@@ -66,7 +66,7 @@ impl Running {
     }
 
     /// The log of a process that ends over these commands.
-    async fn fails(mut self, first: u64, commands: &[&[u8]]) -> String {
+    async fn fails(&mut self, first: u64, commands: &[&[u8]]) -> String {
         execute(&mut self.client, 1, first, commands)
             .await
             .unwrap_err();
@@ -162,8 +162,40 @@ async fn a_program_that_fails_ends_both_and_is_named_with_the_entry() {
 }
 
 #[tokio::test]
+async fn an_extra_line_that_was_found_once_is_not_taken_for_an_answer_in_a_replay() {
+    let script = r#"
+        while read -r kind text; do
+            echo "ok $text"
+            if [ "$text" = twice ]; then sleep 0.05; echo "ok again"; touch ../written; fi
+        done"#;
+    let mut running = Running::start("", script).await;
+    assert_eq!(running.execute(1, &[b"twice"]).await, [ok("twice")]);
+    let written = running.folder.path().join("state-machine-run/written");
+    let is_written = async {
+        while !written.exists() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, is_written).await.unwrap();
+    running.fails(2, &[b"x"]).await;
+    // Now the second command follows the first at once.
+    let mut running = Running::start_in(running.folder, "").await;
+    running.fails(1, &[b"twice", b"x"]).await;
+    fs::write(
+        running.folder.path().join("program.sh"),
+        script.replace("twice", "never"),
+    )
+    .unwrap();
+    let mut corrected = Running::start_in(running.folder, "").await;
+    assert_eq!(
+        corrected.execute(1, &[b"twice", b"x"]).await,
+        [ok("twice"), ok("x")]
+    );
+}
+
+#[tokio::test]
 async fn a_program_that_waits_for_another_one_is_given_up() {
-    let running = Running::start("", "sleep 1000; exit").await;
+    let mut running = Running::start("", "sleep 1000; exit").await;
     let log = running.fails(1, &[b"x"]).await;
     assert!(
         log.contains("entry 1: sh has not answered for 10 s. Does it keep"),
@@ -174,7 +206,7 @@ async fn a_program_that_waits_for_another_one_is_given_up() {
 /// Its output is closed only when all have ended that the program has started.
 #[tokio::test]
 async fn a_program_is_given_up_that_waits_for_another_session() {
-    let running = Running::start("", "setsid sleep 60; exit").await;
+    let mut running = Running::start("", "setsid sleep 60; exit").await;
     let log = running.fails(1, &[b"x"]).await;
     assert!(
         log.contains("entry 1: sh has not answered for 10 s"),
@@ -270,7 +302,7 @@ async fn json_has_room_for_control_characters() {
 #[tokio::test]
 async fn a_number_in_the_place_of_a_text_is_named() {
     let script = r#"while read -r line; do echo '{"kind": "ok", "text": 5}'; done"#;
-    let running = Running::start("--json", script).await;
+    let mut running = Running::start("--json", script).await;
     let log = running.fails(1, &[b"x"]).await;
     assert!(log.contains("its text is a string"), "{log}");
 }
