@@ -53,15 +53,18 @@ impl Keeper {
             !self.given_up.contains(&store.id) && (holds(store) || self.fits(store, part, needed))
         };
         let due = preferred_stores(id, self.around.stores.iter().filter(can_hold)).into_iter();
-        // A preferred store may answer, and yet fail to copy. The next one joins in if that store reports failures, or does not
-        // report. And while a repair is stuck, one store after another does.
+        // A preferred store may answer, and yet fail to copy. For each that reports failures, or does not report, the next
+        // one joins in. And while a repair is stuck, one store after another does.
         let newest = self.newest_report();
         let is_silent = |it: &Store| self.can_reach(it.id) && has_stopped_reporting(it, newest);
         let fails = |it: &Store| it.failing || is_silent(it);
-        let is_any_failing = due.clone().take(COPIES).any(|it| !holds(it) && fails(it));
+        let mut failing = 0;
+        for (rank, store) in due.clone().enumerate() {
+            failing += usize::from(rank < COPIES + failing && !holds(store) && fails(store));
+        }
         let periods_stuck = self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1);
         let extra_stores = match self.needs_holder(part) {
-            true => (periods_stuck as usize).max(is_any_failing.into()),
+            true => (periods_stuck as usize).max(failing),
             false => 0,
         };
         let due: Vec<u64> = due

@@ -783,6 +783,21 @@ fn the_next_store_helps_one_that_answers_and_does_not_report() {
 }
 
 #[test]
+fn one_more_store_helps_for_each_that_fails() {
+    let mut keeper = keeper_among(4, [1000; 4]);
+    keeper.given_up.clear();
+    keeper.around.reachable.insert(5);
+    (
+        keeper.around.stores[2].failing,
+        keeper.around.stores[4].failing,
+    ) = (true, true);
+    let mut part = part_with_a_lost_copy();
+    part.holders.pop();
+    (0..50).for_each(|id| keeper.plan_copy(id, part.clone()));
+    assert_eq!(keeper.jobs.len(), 50);
+}
+
+#[test]
 fn a_store_that_is_off_the_list_begins_again_at_once() {
     let is_reported = [2, 1].map(|forgotten| {
         let mut keeper = keeper_among(1, [1000; 4]);
