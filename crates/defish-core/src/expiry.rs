@@ -47,6 +47,15 @@ impl Transaction<'_> {
                 self.state.delete(key)?;
                 return Ok(TICKETS as usize);
             }
+            // The uploads of a removed bucket: one ends in each call. After the last one, this timer ends.
+            records::UPLOAD if key == numbered(records::UPLOAD, id) => {
+                let first = records::under(self.state, key, key)
+                    .next()
+                    .map(<[u8]>::to_vec);
+                if let Some(upload) = first {
+                    return self.expire(&upload, most);
+                }
+            }
             records::UPLOAD => {
                 let upload: Option<Upload> = records::get(self.state, key)?;
                 // The multipart upload was never completed, so the list of its parts expires too.

@@ -22,6 +22,10 @@ const _: () = assert!(SIGNERS_CHECKED <= crate::VERSION);
 const RACES_NOTICED: u32 = 1003;
 const _: () = assert!(RACES_NOTICED <= crate::VERSION);
 
+/// From this version on, the open uploads of a bucket end when it is removed. Before, they ended after [`UPLOAD_TIME`].
+const UPLOADS_END_WITH_BUCKET: u32 = 1010;
+const _: () = assert!(UPLOADS_END_WITH_BUCKET <= crate::VERSION);
+
 impl Transaction<'_> {
     pub fn make_bucket(&mut self, ticket: u64, name: &str) -> IndexResult {
         check_bucket_name(name)?;
@@ -36,7 +40,7 @@ impl Transaction<'_> {
         Ok(Reply::Made(created))
     }
 
-    /// Uploads to the bucket end by themselves: they know its creation, so they cannot come into one that is made anew.
+    /// Removes a bucket without files. Its uploads end, because nobody could list or abort them any more.
     pub fn remove_bucket(&mut self, path: &Path) -> IndexResult {
         self.check_path(path)?;
         let (name, files) = (&path.bucket, numbered(FILE, path.created));
@@ -44,6 +48,9 @@ impl Transaction<'_> {
             return refuse!(BucketNotEmpty, "there are files in the bucket {name}");
         }
         self.state.delete(&records::named(BUCKET, name))?;
+        if self.version >= UPLOADS_END_WITH_BUCKET {
+            self.expire_in(&numbered(records::UPLOAD, path.created), Duration::ZERO);
+        }
         Ok(DONE)
     }
 

@@ -29,7 +29,7 @@ pub const UPLOAD_PART: u8 = b'r';
 pub const STORE: u8 = b's';
 /// A timer and no value: these 64 tickets are open until then, except those that were used.
 pub const TICKETS_OPEN: u8 = b't';
-/// Uploads, by bucket, name and id. A timer: the end.
+/// Uploads, by bucket, name and id. A timer: the end. A timer on the bucket alone: it was removed, and all its uploads end.
 pub const UPLOAD: u8 = b'u';
 /// The answer to the command that has used a ticket.
 pub const USED: u8 = b'x';

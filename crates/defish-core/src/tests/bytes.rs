@@ -197,6 +197,7 @@ fn history() -> Vec<String> {
     late_offers(&mut log);
     forgotten_holders(&mut log);
     parts_aside(&mut log);
+    uploads_of_removed_buckets(&mut log);
     log.lines
 }
 
@@ -280,6 +281,24 @@ fn parts_aside(log: &mut History) {
     started(log, 9);
     let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, 9));
     assert!(record.unwrap().unwrap().has_aside, "after a restart");
+}
+
+/// A bucket with an open upload is removed. From version 1010 on, the upload ends with it.
+fn uploads_of_removed_buckets(log: &mut History) {
+    let by = started(log, 10);
+    let first = crate::index_of(&log.state).next;
+    log.order(0, Order::OpenTickets(by));
+    for (ticket, version, uploads_left) in [(first, 1009, 1), (first + 2, 1010, 0)] {
+        log.version = Some(version);
+        log.order(ticket, Order::MakeBucket("films".into()));
+        let (path, file) = (Path::new("films", ticket, "cat"), File::default());
+        log.order(ticket + 1, Order::BeginUpload(BeginUpload { path, file }));
+        log.order(0, Order::RemoveBucket(Path::new("films", ticket, "")));
+        log.pass(1);
+        let uploads = records::numbered(records::UPLOAD, ticket);
+        let left = records::under(&log.state, &uploads, &uploads).count();
+        assert_eq!(left, uploads_left, "{version}");
+    }
 }
 
 /// Another node takes the address of a store that leaves. From version 1005 on, that store still leaves when it starts again.

@@ -280,6 +280,35 @@ fn uploads_are_listed_until_they_are_files() {
 }
 
 #[test]
+fn the_uploads_of_a_removed_bucket_end_little_by_little_and_no_others() {
+    let mut world = World::new(3, 1);
+    let removed = Path::new("films", world.make_bucket("films"), "cat");
+    let other = world.path("cat");
+    let mut begin = |path: Path| {
+        let (upload, part, file) = (world.ticket(), world.ticket(), File::default());
+        let begin = BeginUpload {
+            path: path.clone(),
+            file,
+        };
+        world.order(upload, Order::BeginUpload(begin));
+        let holders = Vec::from_iter((0..3).filter_map(|at| world.write(at, part, 7)));
+        world
+            .nodes
+            .iter_mut()
+            .for_each(|it| it.disk.parts.retain(|id, _| *id == part));
+        world.order(part, part_of(UploadOf { path, upload }, 7, holders));
+    };
+    (0..RECORDS).for_each(|_| begin(removed.clone()));
+    begin(other);
+    let parts = |world: &World| crate::index_of(&world.state).parts();
+    assert_eq!(parts(&world), RECORDS as u64 + 1);
+    world.order(0, Order::RemoveBucket(removed));
+    assert!(parts(&world) > 1);
+    world.tick();
+    assert_eq!(parts(&world), 1);
+}
+
+#[test]
 fn a_list_reads_a_limited_number_of_complete_uploads_in_folders() {
     let mut world = World::new(2, 1);
     let upload_and_list = |world: &mut World, numbers: std::ops::Range<usize>| {
