@@ -388,10 +388,16 @@ impl Program {
         line: &[u8],
     ) -> Result<Outcome, String> {
         let (timeout, bytes_max) = request.limits();
-        let last_entry = pipes.last_entry;
+        let (last_entry, note) = (pipes.last_entry, || {
+            self.folder.with_file_name(EXTRA_OUTPUT_FILE)
+        });
         if pipes.extra_output_after == Some(last_entry) {
-            pipes.extra_output_after = None;
             thread::sleep(EXTRA_OUTPUT_WAIT);
+            // The extra output may also follow one of these two requests.
+            if !matches!(request, Request::Restore(_) | Request::Version(_)) {
+                pipes.extra_output_after = None;
+                let _ = fs::remove_file(note());
+            }
         }
         if let Request::Execute(entry, _) = request {
             pipes.last_entry = entry.index;
@@ -401,10 +407,7 @@ impl Program {
         // Output that is already waiting would be mistaken for the answer to this request.
         let early_output = pipes.read_pending_output();
         if !early_output.is_empty() {
-            let _ = fs::write(
-                self.folder.with_file_name(EXTRA_OUTPUT_FILE),
-                last_entry.to_string(),
-            );
+            let _ = fs::write(note(), last_entry.to_string());
             return Err(format!(
                 "wrote {} before this request was sent. It must answer each line once, and write nothing else. Correct the program: \
                  to skip this entry does not help",

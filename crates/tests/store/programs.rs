@@ -191,6 +191,7 @@ async fn an_extra_line_that_was_found_once_is_not_taken_for_an_answer_in_a_repla
         corrected.execute(1, &[b"twice", b"x"]).await,
         [ok("twice"), ok("x")]
     );
+    assert!(!written.with_file_name("extra-output-after").exists());
 }
 
 #[tokio::test]
