@@ -388,32 +388,12 @@ impl Program {
         line: &[u8],
     ) -> Result<Outcome, String> {
         let (timeout, bytes_max) = request.limits();
-        let (last_entry, note) = (pipes.last_entry, || {
-            self.folder.with_file_name(EXTRA_OUTPUT_FILE)
-        });
-        if pipes.extra_output_after == Some(last_entry) {
-            thread::sleep(EXTRA_OUTPUT_WAIT);
-            // The extra output may also follow one of these two requests.
-            if !matches!(request, Request::Restore(_) | Request::Version(_)) {
-                pipes.extra_output_after = None;
-                let _ = fs::remove_file(note());
-            }
-        }
+        self.check_no_extra_output(pipes, request)?;
         if let Request::Execute(entry, _) = request {
             pipes.last_entry = entry.index;
         }
         // Set the deadline after which the watchdog thread kills the program.
         self.supervisor.begin(request);
-        // Output that is already waiting would be mistaken for the answer to this request.
-        let early_output = pipes.read_pending_output();
-        if !early_output.is_empty() {
-            let _ = fs::write(note(), last_entry.to_string());
-            return Err(format!(
-                "wrote {} before this request was sent. It must answer each line once, and write nothing else. Correct the program: \
-                 to skip this entry does not help",
-                shown(&early_output)
-            ));
-        }
         // `bytes_max` limits the decoded content. JSON escapes can make the line several times as long.
         let answer = pipes.exchange(line, bytes_max * MAX_ESCAPE_FACTOR);
         // The watchdog thread sets this before it kills the program.
@@ -442,6 +422,30 @@ impl Program {
         // Cancel the watchdog's deadline.
         locked(&self.supervisor.work).answer_due = None;
         Ok(outcome)
+    }
+
+    /// Fails if output is waiting already: it would be mistaken for the answer to `request`. The next start then looks for such output
+    /// at the same place: see [`EXTRA_OUTPUT_WAIT`].
+    fn check_no_extra_output(&self, pipes: &mut Pipes, request: Request<'_>) -> Result<(), String> {
+        let file = || self.folder.with_file_name(EXTRA_OUTPUT_FILE);
+        if pipes.extra_output_after == Some(pipes.last_entry) {
+            thread::sleep(EXTRA_OUTPUT_WAIT);
+            // The extra output may also follow one of these two requests.
+            if !matches!(request, Request::Restore(_) | Request::Version(_)) {
+                pipes.extra_output_after = None;
+                let _ = fs::remove_file(file());
+            }
+        }
+        let output = pipes.read_pending_output();
+        if output.is_empty() {
+            return Ok(());
+        }
+        let _ = fs::write(file(), pipes.last_entry.to_string());
+        Err(format!(
+            "wrote {} before this request was sent. It must answer each line once, and write nothing else. Correct the program: \
+             to skip this entry does not help",
+            shown(&output)
+        ))
     }
 
     /// Parses one line of `answer` from the external program that implements the state machine: a kind (`ok`, `rejected` or
