@@ -42,7 +42,7 @@ pub use self::tasks::{Around, Done, Job, OnDisk, Task};
 use crate::limits::{FULL_FOR_REPAIR, RECORDS, has_room};
 use crate::model::{Part, Reply, Report, Started, Take};
 
-/// Is added to the host's clock, which may begin at zero: a store may have been missing since before this start.
+/// The keeper adds this to the host's clock, which may begin at zero: a store may have been missing since before this start.
 const CLOCK_OFFSET: Duration = Duration::from_hours(365 * 24);
 
 /// The parts that need another holder and could be copied to this store, as a walk has seen them.

@@ -53,18 +53,11 @@ impl Keeper {
             !self.given_up.contains(&store.id) && (holds(store) || self.fits(store, part, needed))
         };
         let due = preferred_stores(id, self.around.stores.iter().filter(can_hold)).into_iter();
-        // A preferred store may answer, and yet fail to copy. For each that reports failures, or does not report, the next
-        // one joins in. And while a repair is stuck, one store after another does.
-        let newest = self.newest_report();
-        let is_silent = |it: &Store| self.can_reach(it.id) && has_stopped_reporting(it, newest);
-        let fails = |it: &Store| it.failing || is_silent(it);
-        let mut failing = 0;
-        for (rank, store) in due.clone().enumerate() {
-            failing += usize::from(rank < COPIES + failing && !holds(store) && fails(store));
-        }
+        // A preferred store may answer, and yet fail to copy. Then the next one joins in. And while a repair is stuck, one store after
+        // another does.
         let periods_stuck = self.stuck_for().as_millis() / self.pace.gone.as_millis().max(1);
         let extra_stores = match self.needs_holder(part) {
-            true => (periods_stuck as usize).max(failing),
+            true => (periods_stuck as usize).max(self.count_failing(part, due.clone())),
             false => 0,
         };
         let due: Vec<u64> = due
@@ -76,6 +69,21 @@ impl Keeper {
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();
         (due.contains(&self.store) && is_wanted)
             .then(|| request_to_hold(id, part, instead_of.copied()))
+    }
+
+    /// How many of the stores that should copy a part report failures, or do not report. For each of them, one more of the `preferred`
+    /// stores should copy it, and that one may fail, too.
+    fn count_failing<'a>(&self, part: &Part, preferred: impl Iterator<Item = &'a Store>) -> usize {
+        let newest = self.newest_report();
+        let mut failing = 0;
+        for (rank, store) in preferred.enumerate() {
+            let should_copy = rank < COPIES + failing && !part.is_on(store.id);
+            let is_silent = self.can_reach(store.id) && has_stopped_reporting(store, newest);
+            if should_copy && (store.failing || is_silent) {
+                failing += 1;
+            }
+        }
+        failing
     }
 
     /// A holder of this part that is given up, or is not in the list of stores any more.
