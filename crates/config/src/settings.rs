@@ -179,7 +179,7 @@ settings! {
     min_voters: usize = "MinVoters", 3, "odd number", odd_between(1, 9);
     /// A voter that the leader has not heard for so long, or whose full disk has taken no entry, is replaced, if a learner is ready.
     dead_server_timeout: Duration = "DeadServerTimeout", 10_000 * MS, "ms", between(100 * MS, 24 * HOUR);
-    /// A voter that the leader has not heard for so long is removed even without a replacement.
+    /// A voter that the leader has not heard for so long is removed even without a replacement. The time begins anew at each election.
     remove_server_timeout: Duration = "RemoveServerTimeout", 72 * HOUR, "ms", between(SECOND, 8760 * HOUR);
     /// A learner must have been caught up and in contact for so long before it becomes a voter.
     server_stabilization_time: Duration = "ServerStabilizationTime", 500 * MS, "ms", between(Duration::ZERO, HOUR);
