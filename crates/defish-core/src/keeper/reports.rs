@@ -62,7 +62,7 @@ impl Keeper {
         // A restart forgets the undecided parts, so the keeper repeats what the log has recorded until the disk is compared.
         let was_recorded = is_comparing && own.is_some_and(|it| it.has_aside);
         let has_aside = self.around.has_aside || has_undecided || was_recorded;
-        // The index will refuse the report, and the store starts again. Until then, its node cannot take uploads.
+        // A store that is off the list takes no uploads. It reports at once, because the refusal of that report makes it start again.
         let is_off_list = own.is_none();
         let is_aside_unknown = own.is_some_and(|it| it.has_aside != has_aside);
         let report = &mut self.report;

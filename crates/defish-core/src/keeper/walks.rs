@@ -19,7 +19,7 @@ impl Keeper {
         let stores = &self.around.stores;
         let stores_now = BTreeMap::from_iter(stores.iter().map(|it| (it.id, it.leaving)));
         let is_walking = self.page_from.is_some();
-        // The first walk of a start copies nothing, also if a store is given up already: others wait until this disk is compared.
+        // After a start, the first walk only compares this disk with the index, even if a store is given up: others wait for that.
         let is_first_look = self.known_stores.is_empty();
         let has_lost_a_store = !given_up.is_subset(&self.given_up) && !is_first_look;
         // A store that was given up and is back may have the only copy of a part.

@@ -142,7 +142,7 @@ impl Node {
             xml.add_account("Initiator");
             xml.add_account("Owner");
             xml.add("StorageClass", "STANDARD");
-            // See `Node::begin_upload`.
+            // An open upload keeps its checksum algorithm in the field `etag`: see `Node::begin_upload`.
             xml.add_if_any("ChecksumAlgorithm", &page.file.etag.to_uppercase());
             xml.add_checksums(page.file.headers.remove_entry(CHECKSUM_TYPE));
         })

@@ -147,7 +147,7 @@ impl Node {
         })
     }
 
-    /// A file that nobody can read must not replace a good one. Its client may still have the bytes.
+    /// Fails if one of these parts has no good copy left. Otherwise an unreadable file could replace a good one.
     async fn refuse_lost_parts(&self, parts: &[UploadPart]) -> S3Result<()> {
         let health = Health::query(&self.index).await?;
         match health.describe_lost(&self.index, parts).await? {
