@@ -55,20 +55,35 @@ pub struct Failures {
     silent: HashMap<u64, u64>,
 }
 
+/// How well a store works, as far as this node knows. Readers and uploads choose stores in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreState {
+    Working,
+    /// It has failed a request lately. The cause may have been in that one request, so it is still better than a silent store.
+    Failed,
+    /// It did not answer when it was last asked whether it is there.
+    Silent,
+}
+
 impl Node {
-    /// Whether a store is silent or has failed lately, so that others are asked first.
-    pub fn has_failed(&self, store: u64) -> bool {
+    pub fn state_of(&self, store: u64) -> StoreState {
         let Failures { last, silent, .. } = &*locked(&self.failures);
-        silent.contains_key(&store) || last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED)
+        if silent.contains_key(&store) {
+            StoreState::Silent
+        } else if last.get(&store).is_some_and(|at| at.elapsed() < AVOIDED) {
+            StoreState::Failed
+        } else {
+            StoreState::Working
+        }
     }
 
-    /// The order in which `holders` are asked for a part: this node's own store first, then the others, then slow ones, and last those
-    /// that have failed lately.
+    /// The order in which `holders` are asked for a part: by their [`StoreState`]. Among equal ones, slow stores come last, and this
+    /// node's own store comes first.
     pub fn in_reading_order(&self, holders: &[u64]) -> Vec<u64> {
         let is_recent = |at: &Instant| at.elapsed() < AVOIDED;
         let is_slow = |id: &u64| locked(&self.failures).slow.get(id).is_some_and(is_recent);
         let mut holders = holders.to_vec();
-        holders.sort_by_cached_key(|id| (self.has_failed(*id), is_slow(id), *id != self.disk.id));
+        holders.sort_by_cached_key(|id| (self.state_of(*id), is_slow(id), *id != self.disk.id));
         holders
     }
 
@@ -100,11 +115,6 @@ impl Node {
             text += &format!("{name}{{store={:?}}} {}\n", store.address, wait(store));
         }
         text
-    }
-
-    /// Whether a store did not answer when it was last asked whether it is there.
-    pub fn is_silent(&self, store: u64) -> bool {
-        locked(&self.failures).silent.contains_key(&store)
     }
 
     /// Whether a store is silent, and has not started again since it was asked.

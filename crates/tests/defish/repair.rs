@@ -111,6 +111,36 @@ fn uploads_do_not_wait_for_a_node_that_is_known_to_hang() {
 }
 
 #[test]
+fn uploads_prefer_nodes_that_have_failed_once_to_dead_ones() {
+    let mut files = Files::started(5);
+    files.says(1, &["put", "/dev/null", "photos/empty"]);
+    for node in [4, 5] {
+        files.cluster.kill_process(node, Process::StateMachine);
+    }
+    files.cluster.eventually("node 1 misses both", SOON, |it| {
+        let stores = stores(it)?;
+        let own = stores.iter().find(|it| it.node == "n1")?;
+        (own.missing.len() == 2).then_some(())
+    });
+    // The three others fail one read each.
+    let here = files.file("here");
+    std::fs::write(&here, vec![7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/lost"]);
+    await_three_copies(&files);
+    for node in 1..=3 {
+        let parts = std::fs::read_dir(files.cluster.data(node).join("files/parts"));
+        std::fs::remove_file(parts.unwrap().next().unwrap().unwrap().path()).unwrap();
+    }
+    assert!(!files.run(1, &["get", "photos/lost", "-"]).status.success());
+
+    for _ in 0..20 {
+        files.says(1, &["put", &here, "photos/cat"]);
+    }
+    let log = files.cluster.log(1, Process::StateMachine);
+    assert!(!log.contains("an upload was refused"), "{log}");
+}
+
+#[test]
 fn the_copies_on_a_disk_that_hangs_are_made_anew() {
     let files = Files::started(4);
     let here = files.file("here");

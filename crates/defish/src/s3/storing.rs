@@ -1,5 +1,6 @@
 //! Takes the bytes of a request, brings them to several stores at once while they come, and then names them in the log.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ use wire::listen::BODY_STOPPED;
 
 use super::checks::{Checks, as_header};
 use crate::disk::{NotStored, WRITE_DEADLINE};
-use crate::{label::Label, node::Node};
+use crate::label::Label;
+use crate::node::{Node, StoreState};
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -194,9 +196,19 @@ impl Node {
             self.peers.store(&to.address, id, size, body).await
         };
         // After a failure, reads and writes prefer other stores for a while.
-        let start = incarnation.inspect_err(|_| self.note_failure(store))?;
-        Ok(Holder { store, start })
+        if incarnation
+            .as_ref()
+            .is_err_and(|it| !is_not_whole(&it.to_string()))
+        {
+            self.note_failure(store);
+        }
+        incarnation.map(|start| Holder { store, start })
     }
+}
+
+/// Whether this error of a store says that the part was incomplete. A healthy store says so if the gateway has ended the stream early.
+fn is_not_whole(error: &str) -> bool {
+    error.contains(&NotStored::NotWhole.to_string())
 }
 
 /// A part on its way to several stores. If this is dropped before [`Replication::finish`], no store keeps it.
@@ -215,8 +227,8 @@ struct Replication {
 
 impl Replication {
     /// Begins to replicate the uploaded *part* (piece of a file) `id`: chooses up to `COPIES` *stores* (one folder of parts on each
-    /// node), and starts a task for each that streams the bytes to it. The order of preference comes from consistent hashing. Full
-    /// stores are left out, and stores that have failed lately come last.
+    /// node), and starts a task for each that streams the bytes to it. Full stores are left out. The others are ordered by their
+    /// [`StoreState`], and then by consistent hashing.
     async fn begin(node: &Node, id: u64, put: &Put, collected: Vec<u8>) -> S3Result<Replication> {
         let stores = node.index.stores().await?;
         // How many copies must succeed. With a single store, try one copy: the index decides later whether this cluster allows that.
@@ -229,9 +241,17 @@ impl Replication {
             return Err(s3_error!(ServiceUnavailable, "{sentence}"));
         }
         chosen.retain(|it| has_room(it.bytes, it.free, FULL_FOR_UPLOADS));
-        let failed = preferred_stores(id, chosen.extract_if(.., |it| node.has_failed(it.id)));
-        let mut chosen = preferred_stores(id, chosen);
-        chosen.extend(failed);
+        let mut by_state = BTreeMap::<StoreState, Vec<&Store>>::new();
+        for store in chosen {
+            by_state
+                .entry(node.state_of(store.id))
+                .or_default()
+                .push(store);
+        }
+        let ordered = by_state
+            .into_values()
+            .flat_map(|it| preferred_stores(id, it));
+        let chosen = Vec::from_iter(ordered);
         if chosen.len() < needed {
             return Err(s3_error!(
                 ServiceUnavailable,
@@ -275,7 +295,8 @@ impl Replication {
     async fn send(&mut self, piece: Bytes) -> S3Result<()> {
         let mut next = 0;
         while let Some((store, sender)) = self.senders.get(next) {
-            let is_spare = self.senders.len() > self.needed && self.node.is_silent(*store);
+            let is_silent = self.node.state_of(*store) == StoreState::Silent;
+            let is_spare = self.senders.len() > self.needed && is_silent;
             let pause = if is_spare {
                 SILENT_STORE_PAUSE
             } else {
@@ -356,8 +377,7 @@ impl Replication {
         for store in asked.iter().filter(|it| !is_cut_short && !has_stored(it)) {
             self.node.note_failure(*store);
         }
-        // If this node has ended the streams early, healthy stores report an incomplete part. That is not why the upload failed.
-        reasons.retain(|it| !is_cut_short || !it.contains(&NotStored::NotWhole.to_string()));
+        reasons.retain(|it| !is_cut_short || !is_not_whole(it));
         reasons.dedup();
         if reasons.is_empty() {
             reasons.push("the others have not answered in time".to_owned());
