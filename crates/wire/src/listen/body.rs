@@ -25,6 +25,10 @@ const AWAITED_BYTES: usize = 24 << 10;
 /// A shorter part of a message is copied, so that it does not keep the whole receive buffer in memory.
 const COPIED_BYTES: usize = 1 << 10;
 
+/// Shorter parts of other bodies are joined until they have this size. Otherwise each would keep a whole receive buffer in memory, and
+/// a body that comes in small packets would need many times its size.
+const JOINED_BYTES: usize = 8 << 10;
+
 /// An answer is sent in pieces of this size, so that it is known how much the caller has read.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -33,22 +37,24 @@ const PIECE_BYTES: usize = 64 << 10;
 const LAST_BYTES: usize = 1 << 10;
 
 /// The body of a request. A message of gRPC is passed on only when it is complete, because the decoder reserves memory
-/// for its announced length. Other bodies are passed on as they come. They count until the end of the body, since
+/// for its announced length. Other bodies are passed on in parts. They count until the end of the body, since
 /// their readers collect them.
 pub(super) struct RequestBody<B> {
     inner: B,
     call: Arc<Call>,
-    /// Parts of complete messages, which the decoder gets next.
+    /// What the handler gets next. For gRPC, these are parts of complete messages.
     complete: VecDeque<Bytes>,
     /// Parts of the incomplete message, which wait for its end.
     incomplete: Vec<Bytes>,
+    /// See [`JOINED_BYTES`].
+    joined: Vec<u8>,
     held_bytes: usize,
     head: Head,
     /// The missing bytes of the incomplete message, as they were reported to [`Connection::announce`].
     ///
     /// [`Connection::announce`]: super::connections::Connection::announce
     announced: usize,
-    /// All bytes are passed on at once: this is no gRPC, or the decoder will refuse the message for its length.
+    /// No bytes wait for the end of a message: this is no gRPC, or the decoder will refuse the message for its length.
     is_unbuffered: bool,
     /// One message was complete. So the next one may begin at any time, and has no deadline before that.
     had_message: bool,
@@ -104,6 +110,7 @@ impl<B: Body> RequestBody<B> {
             call,
             complete: VecDeque::new(),
             incomplete: Vec::new(),
+            joined: Vec::new(),
             held_bytes: 0,
             // The five bytes before the current gRPC message, and the length that they announce.
             head: Head::default(),
@@ -183,6 +190,27 @@ impl<B> RequestBody<B> {
                 short if short < COPIED_BYTES => Bytes::copy_from_slice(&rest),
                 _ => rest,
             });
+        }
+    }
+
+    /// Takes the next bytes of a body that is not split into messages. The handler may collect them, so they count as memory of the
+    /// connection until the body ends.
+    fn join_short_parts(&mut self, data: Bytes, must_flush: bool) {
+        self.call.connection.hold(data.len());
+        self.held_bytes += data.len();
+        if self.joined.is_empty() && (data.len() >= JOINED_BYTES || must_flush) {
+            return self.complete.push_back(data);
+        }
+        self.joined.extend_from_slice(&data);
+        if self.joined.len() >= JOINED_BYTES || must_flush {
+            self.flush_joined();
+        }
+    }
+
+    fn flush_joined(&mut self) {
+        if !self.joined.is_empty() {
+            self.complete
+                .push_back(std::mem::take(&mut self.joined).into());
         }
     }
 
@@ -282,12 +310,14 @@ where
             let data = match frame {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => data,
-                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                    // No handler reads the trailers of a request.
+                    Err(_) => continue,
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => {
                     // If a message is incomplete, the decoder reports that.
                     self.has_ended = true;
+                    self.flush_joined();
                     self.flush_incomplete();
                     continue;
                 }
@@ -295,32 +325,31 @@ where
             // Each `BODY_PIECE` bytes restart the timeout, and show that the connection is not idle. So a slow caller may take long in
             // total, but one that sends a trickle is cut off.
             self.bytes_since_deadline_reset += data.len();
-            if self.bytes_since_deadline_reset >= BODY_PIECE {
+            let is_whole_piece = self.bytes_since_deadline_reset >= BODY_PIECE;
+            if is_whole_piece {
                 self.bytes_since_deadline_reset = 0;
                 self.deadline = None;
                 self.call.connection.note_use();
             }
-            // Not gRPC, or a message so large that the decoder will refuse it: pass the bytes on at once. The handler collects them,
-            // so they still count against the port's memory limit (`hold`).
+            // Both move to `self.complete` what the handler can have, and keep the rest.
             if self.is_unbuffered {
-                self.call.connection.hold(data.len());
-                self.held_bytes += data.len();
-                return Poll::Ready(Some(Ok(Frame::data(data))));
-            }
-            // Moves complete messages to `self.complete`, and buffers the rest.
-            if let Err(refused) = self.split_messages(data) {
+                // A whole piece goes on at once: the handler may send it to another node, which has the same timeout.
+                let must_flush = is_whole_piece || self.inner.is_end_stream();
+                self.join_short_parts(data, must_flush);
+            } else if let Err(refused) = self.split_messages(data) {
                 return Poll::Ready(Some(Err(refused.into())));
             }
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        let nothing_waits = self.complete.is_empty() && self.incomplete.is_empty();
+        let nothing_waits =
+            self.complete.is_empty() && self.incomplete.is_empty() && self.joined.is_empty();
         nothing_waits && (self.has_ended || self.inner.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.is_unbuffered {
+        match self.is_unbuffered && self.joined.is_empty() {
             true => self.inner.size_hint(),
             false => SizeHint::default(),
         }

@@ -334,6 +334,26 @@ async fn nothing_of_a_message_is_given_on_before_it_is_whole() {
     assert_eq!(frames(&mut body).await.concat(), [0, 0x7f, 0, 0, 0, 1]);
 }
 
+#[tokio::test]
+async fn short_parts_of_a_plain_body_are_joined() {
+    let (call, sent) = (grpc_call(Limits::default()).await, message(100_000));
+    let before = call.connection.is_holding();
+    for (size, count) in [
+        (1, 13),
+        (1448, 12),
+        (7000, 10),
+        (60_000, 2),
+        (sent.len(), 1),
+    ] {
+        let parts = sent.chunks(size).map(Bytes::copy_from_slice).collect();
+        let mut body = RequestBody::new(Parts(parts, true), call.clone(), false);
+        let frames = frames(&mut body).await;
+        assert!(frames.concat() == sent, "parts of {size}");
+        assert_eq!(frames.len(), count, "parts of {size}");
+        assert_eq!(call.connection.is_holding(), before);
+    }
+}
+
 impl RequestBody<Parts> {
     fn close_after(&mut self, last: Vec<u8>) {
         *self.parts() = Parts(VecDeque::from([last.into()]), true);
