@@ -7,14 +7,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use axum::body::{Body, to_bytes};
+use anyhow::{Context as _, Result, ensure};
+use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use defish_core::limits::{BLOCK_BYTES, TRANSFERS};
-use futures_util::{TryStreamExt as _, stream};
+use futures_util::TryStreamExt as _;
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -199,14 +199,20 @@ async fn read_answer(from: &str, answer: Response) -> Result<Bytes> {
         true => BLOCK_BYTES as usize,
         false => ERROR_MESSAGE_BYTES_MAX,
     };
-    let pieces = stream::try_unfold(answer.into_body().into_data_stream(), async |mut rest| {
-        let piece = timeout(ANSWER_DEADLINE, rest.try_next()).await??;
-        anyhow::Ok(piece.map(|it| (it, rest)))
-    });
-    let body = timeout(BODY_DEADLINE, to_bytes(Body::from_stream(pieces), limit)).await;
+    let mut body = Vec::with_capacity(limit.min(answer.size_hint().lower() as usize));
+    let mut pieces = answer.into_body().into_data_stream();
+    let read = async {
+        // Each piece is copied at once. On a slow link pieces are short, and each keeps a whole receive buffer in memory.
+        while let Some(piece) = timeout(ANSWER_DEADLINE, pieces.try_next()).await?? {
+            ensure!(body.len() + piece.len() <= limit, "the answer is too long");
+            body.extend_from_slice(&piece);
+        }
+        Ok(Bytes::from(body))
+    };
+    let body = timeout(BODY_DEADLINE, read).await;
     let address = || from.to_owned();
     let body = body.with_context(address)?.with_context(address)?;
-    anyhow::ensure!(is_ok, "{from}: {}", String::from_utf8_lossy(&body));
+    ensure!(is_ok, "{from}: {}", String::from_utf8_lossy(&body));
     Ok(body)
 }
 
@@ -283,6 +289,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use config::Config;
+    use futures_util::stream;
     use tokio::net::TcpListener;
     use wire::listen::{Limits, Port, Protocol};
     use wire::raft::{NodeReference, Role};

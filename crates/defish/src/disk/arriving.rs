@@ -31,6 +31,9 @@ pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 /// How much of a part is collected before it is written.
 const WRITE_BYTES: usize = 1 << 20;
 
+/// How many pieces are collected at most. A client may send chunks of one byte, and each piece needs much more memory than that.
+const WRITE_PIECES: usize = 1024;
+
 /// After so many bytes a part is synced while it comes, so that its last sync is short.
 const UNSYNCED_BYTES: usize = 64 << 20;
 
@@ -63,8 +66,8 @@ impl Disk {
     /// Writes the *part* (piece of a file) `id` to this node's disk. `pieces` brings its `size` bytes, followed by its [`Label`], a
     /// trailer with the checksums. On success, the part is verified and synced.
     ///
-    /// The bytes are written to a temporary file whenever `WRITE_BYTES` have been collected. At the end, a background thread writes
-    /// what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
+    /// The bytes are written to a temporary file whenever `WRITE_BYTES` or `WRITE_PIECES` have been collected. At the end, a background
+    /// thread writes what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
     ///
     /// # Errors
     /// The part is incomplete or damaged, its id is taken, the disk fails, or a write in the middle takes longer than `write_deadline`.
@@ -82,7 +85,7 @@ impl Disk {
             let piece = piece.map_err(|_| NotStored::NotWhole)?;
             unwritten_bytes += piece.len();
             unwritten.push(piece);
-            if unwritten_bytes >= WRITE_BYTES {
+            if unwritten_bytes >= WRITE_BYTES || unwritten.len() >= WRITE_PIECES {
                 let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
                 let written = timeout(write_deadline, written).await;
                 part = written
@@ -91,8 +94,8 @@ impl Disk {
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
-        // Only a large part has a file by now. Sync it here, so that it does not delay the small parts in the background thread. A
-        // failed sync ends the process, because a second attempt could report success for lost data.
+        // If the part has a file by now, it may be large. Sync it here, so that it does not delay the small parts in the background
+        // thread. A failed sync ends the process, because a second attempt could report success for lost data.
         if part.file.is_some() {
             let last = std::mem::take(&mut unwritten);
             let synced = spawn_blocking(move || {
@@ -354,6 +357,21 @@ mod tests {
         assert_eq!(queue.try_iter().count(), ARRIVING_MAX);
         let waits = store(&disk, 1, b"next").now_or_never().is_none();
         assert!(waits, "there is room again when the queue is empty");
+    }
+
+    #[tokio::test]
+    async fn very_short_pieces_are_written_before_they_fill_the_memory() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let bytes = [7; 2 * WRITE_PIECES];
+        let pieces = bytes.chunks(1).map(Bytes::copy_from_slice);
+        let end = std::iter::once_with(|| {
+            assert_eq!(arriving(folder.path()), 1, "nothing is written yet");
+            label(&bytes).ending()
+        });
+        let pieces = futures_util::stream::iter(pieces.chain(end).map(anyhow::Ok));
+        let stored = disk.store(1, bytes.len() as u64, pieces, WRITE_DEADLINE);
+        stored.await.unwrap();
     }
 
     #[tokio::test]
