@@ -561,7 +561,9 @@ impl SessionTable {
             && let Some(kept) = session.outcomes.get_mut(&sequence)
         {
             self.outcome_bytes -= kept.bytes();
-            kept.outcome = Some(outcome);
+            // Copied, because a slice would keep the whole reply of the state machine in memory, and only its own bytes are counted.
+            let data = Bytes::copy_from_slice(&outcome.data);
+            kept.outcome = Some(Outcome { data, ..outcome });
             self.outcome_bytes += kept.bytes();
         }
         if self.outcome_bytes > MAX_OUTCOME_BYTES {

@@ -437,6 +437,21 @@ fn the_room_for_sessions_is_counted_before_they_are_applied() {
     assert_eq!(room.register(), Err(Refusal::NoSessionFree));
 }
 
+#[test]
+fn a_kept_outcome_does_not_keep_the_buffer_in_which_it_came() {
+    let mut table = Table::default();
+    let session = table.register();
+    assert!(is_run(&table.admit(command(session, 1, 0))));
+    let buffer = Bytes::from(vec![7; 8192]);
+    let outcome = Outcome {
+        kind: OutcomeKind::Ok,
+        data: buffer.slice(..8),
+    };
+    let index = table.table.applied_index();
+    table.table.record(index, session, 1, outcome);
+    assert!(buffer.is_unique());
+}
+
 /// The bytes that are kept for retries are bounded. What goes is what the idlest could still be told; a
 /// retry of theirs is no more run than before.
 #[test]
