@@ -1,6 +1,6 @@
 //! [`Client`] makes all calls. It finds a node, follows the leader, and retries when a retry is safe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -121,6 +121,10 @@ struct Attempts {
     retry_after: Duration,
     /// Whether a node has waited long for its state machine, and has given up.
     is_machine_slow: bool,
+    /// The nodes that have got the request, and have not answered in time.
+    silent: BTreeSet<SocketAddr>,
+    /// How often the time for an attempt at such a node has been doubled.
+    doublings: u32,
 }
 
 impl Client {
@@ -447,6 +451,11 @@ impl Client {
             let mut time_limit = request.time_limit();
             if is_slow_query {
                 time_limit = time_limit.max(until(deadline) / 2);
+            } else if attempts.silent.contains(&address) {
+                // The network may be too slow for a large entry or answer. But the node may also hang, so the time grows in steps.
+                attempts.doublings += 1;
+                let doubled = time_limit.saturating_mul(2u32.saturating_pow(attempts.doublings));
+                time_limit = time_limit.max(doubled.min(until(deadline) / 2));
             }
             let half_time = Instant::now() + until(deadline).min(time_limit) / 2;
             let attempt = self.attempt(address, request, deadline, addresses_left, time_limit);
@@ -710,6 +719,9 @@ impl Attempts {
         self.reached_a_daemon |=
             !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
         self.round.failures.push((address, failure.clone()));
+        if matches!(failure, CallFailure::Silent) {
+            self.silent.insert(address);
+        }
         if request.writes() && failure.may_have_executed() {
             self.maybe_executed = Some((address, failure.clone()));
         }

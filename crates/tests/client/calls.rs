@@ -95,6 +95,27 @@ async fn a_slow_query_gets_more_time_when_all_nodes_have_had_a_short_attempt() {
     assert!(queries.concat().iter().any(|it| it.timeout_ms > 10_000));
 }
 
+/// On a slow link a large answer or entry takes longer than one attempt. Another node may refuse at once all the time.
+#[tokio::test]
+async fn the_next_attempt_at_a_node_that_was_silent_gets_twice_the_time() {
+    let (slow, refusing) = (Fake::start().await, Fake::start().await);
+    (0..100).for_each(|_| _ = refusing.will_refuse(ErrorKind::NoLeader, "no leader"));
+    let mut client = client(&[&slow, &refusing], 60_000);
+    slow.will(Step::Hang);
+    client.query("report".into(), false).await.unwrap();
+    slow.will(Step::Hang);
+    client.put_entry(ENTRY).await.unwrap();
+
+    let queries = slow.node.queries.lock().unwrap();
+    let puts = slow.node.puts.lock().unwrap();
+    let times = queries.iter().map(|it| it.timeout_ms);
+    let times = times.chain(puts.iter().map(|it| it.timeout_ms));
+    assert_eq!(
+        Vec::from_iter(times.map(|it| it.div_ceil(1000))),
+        [2, 4, 2, 4]
+    );
+}
+
 /// Each call has time for only one node, as the renewals of a short lock have.
 #[tokio::test]
 async fn the_next_call_does_not_begin_at_nodes_that_hang() {

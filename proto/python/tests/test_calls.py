@@ -143,6 +143,20 @@ def test_a_slow_query_gets_more_time_when_all_nodes_have_had_a_short_attempt():
     assert [round(ask.seconds) for ask in cluster.asked] == [2, 2, 2, 27]
 
 
+@pytest.mark.parametrize("refusing, seconds", [(0, [2, 2, 2, 4, 8, 16]), (2, [2, 2, 2, 2, 2, 4, 2, 2, 8, 2, 2, 16])])
+def test_the_time_doubles_with_each_further_attempt_at_a_silent_node(refusing, seconds):
+    def answer_over_a_slow_link(step):
+        if step.address in [ask.address for ask in cluster.asked[:refusing]]:
+            return refusal("NO_LEADER")
+        cluster.now += min(step.seconds, 10)
+        return reply("Query", kind=OK) if step.seconds > 10 else Failure.from_status("DEADLINE_EXCEEDED", "", ())
+
+    cluster = Cluster()
+    cluster.calls, cluster.do = calls.Calls(60, lambda: cluster.now), answer_over_a_slow_link
+    cluster.run(cluster.calls.query(b"x"))
+    assert [round(ask.seconds) for ask in cluster.asked] == seconds
+
+
 def test_long_attempts_at_programs_that_hang_leave_time_for_the_last_node():
     def only_the_sixth_answers(step):
         cluster.now += step.seconds

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from . import wire
 from .errors import LeekyError, NotFound, NotWritten, OutcomeUnknown, Refused
 
-#: One node may take so long for one attempt, and longer for a large entry: 256 kB a second are allowed for.
+#: One node may take so long for a first attempt, and longer for a large entry: 256 kB a second are allowed for.
 ATTEMPT_SECONDS = 2.0
 SECONDS_PER_BYTE = 4e-6
 
@@ -237,6 +237,9 @@ class Calls:
         heard: dict[str, Failure] = {}
         doubt = ""
         is_hopeless, is_machine_slow = True, False
+        # The nodes that have not answered in time, and how long the latest repeated attempt at one of them could take.
+        silent: set[str] = set()
+        doubled = patience
         while True:
             # A query begins anew with each attempt. A slow one needs longer ones, once all nodes have had a short one.
             is_slow_query = is_machine_slow and method == "Query"
@@ -257,7 +260,13 @@ class Calls:
                     break
                 address = queue.pop(0)
                 tried.add(address)
-                seconds = min(left, max(patience, left / 2) if is_slow_query else patience)
+                seconds = patience
+                if is_slow_query:
+                    seconds = left / 2
+                elif address in silent:
+                    # The network may be too slow for a large entry or answer. But the node may also hang.
+                    seconds = doubled = min(doubled * 2, left / 2)
+                seconds = min(left, max(patience, seconds))
                 answer_ms = int(max(seconds - ANSWER_MARGIN, seconds / 2) * 1000) or 1
                 request = wire.message(f"raft.v1.{method}Request")(
                     cluster_id=self._cluster, timeout_ms=answer_ms, **fields
@@ -283,6 +292,8 @@ class Calls:
                 if self._now() - asked_at >= seconds / 2:
                     self._avoid(address)
                     is_machine_slow |= reply.kind == "STATE_MACHINE_DOWN"
+                    if reply.was_sent:
+                        silent.add(address)
                 is_hopeless = is_hopeless and (reply.is_refused or reply.kind == "DENIED")
                 wait = max(wait, reply.retry_after)
                 if method != "PutEntry" and reply.leaves_doubt:
