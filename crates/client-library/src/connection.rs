@@ -35,6 +35,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
 /// How long the answer to a ping may take.
 const KEEP_ALIVE_DEADLINE: Duration = Duration::from_millis(800);
 
+/// How many bytes of a large entry may wait in the system before a ping. On a slow link they must leave well within
+/// [`KEEP_ALIVE_DEADLINE`].
+const UNSENT_BYTES: u32 = 16 << 10;
+
 /// The largest number of connections that are kept.
 const CONNECTIONS_MAX: usize = 256;
 
@@ -216,6 +220,7 @@ pub async fn open_channel(
             let tcp = timeout(deadline, TcpStream::connect(address)).await;
             let stream = tcp.map_err(|_| io::Error::other(timed_out(deadline).reason))??;
             stream.set_nodelay(true)?;
+            wire::listen::limit_unsent_bytes(&stream, UNSENT_BYTES);
             credentials.start_tls(address, stream).await
         })
     };

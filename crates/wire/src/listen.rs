@@ -131,11 +131,15 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     set_user_timeout(stream, UNACKNOWLEDGED);
-    // Otherwise the system would take megabytes, and on a slow link all later messages would be late by
-    // seconds, even the question whether the other end still lives.
-    #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+    limit_unsent_bytes(stream, UNSENT_BYTES);
     Ok(())
+}
+
+/// Lets the system hold only about `bytes` that it has not sent yet. Otherwise it would take megabytes, and on a slow link all later
+/// messages would be late by seconds, even the ping that asks whether the other end still lives.
+pub fn limit_unsent_bytes(stream: &TcpStream, bytes: u32) {
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes);
 }
 
 /// The kernel closes the connection when the other end has taken none of its data for this time.
