@@ -393,8 +393,9 @@ pub const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 /// A node with a damaged log asks all other nodes in rounds, with this pause between them (rule: damaged log).
 pub const REPAIR_PAUSE: Duration = Duration::from_secs(1);
 
-/// A node that does not answer such a question within this time is left out.
-pub const REPAIR_DEADLINE: Duration = Duration::from_secs(5);
+/// A node that does not answer such a question within this time is left out. An answer can have megabytes, and the link can be slow.
+/// Pings end the connection to a dead node sooner.
+pub const REPAIR_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Questions that one node is asked in one round. Each answer brings a batch of entries, or leads one term further back.
 pub const REPAIR_QUESTIONS: usize = 100_000;
