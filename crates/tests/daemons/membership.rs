@@ -35,6 +35,13 @@ fn five_nodes_become_five_voters_and_a_sixth_a_spare() {
         cluster.query(sixth, "GET from", false).unwrap().data,
         "a spare"
     );
+    let name = &cluster.node(sixth).name;
+    let said = cluster.raft_client(&["transfer", name]).stderr;
+    let said = String::from_utf8_lossy(&said);
+    assert!(
+        said.contains(&format!("{name} (")) && said.contains("is no voter"),
+        "{said}"
+    );
 }
 
 #[test]

@@ -413,6 +413,8 @@ fn an_entry_that_is_too_large_or_empty_is_refused_and_nothing_is_written() {
         format!("Refused: {address} says: the entry is empty: there is nothing to put")
     );
     let before = last_index();
+    let status = cluster.query(1, "", false).unwrap_err();
+    assert!(status.message().contains("the query is empty"), "{status}");
     let status = cluster.put(1, "").unwrap_err();
     assert_eq!(detail_of(&status).unwrap().kind(), ErrorKind::Invalid);
     assert_eq!(last_index(), before);

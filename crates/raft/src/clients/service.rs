@@ -439,19 +439,16 @@ impl ClientService {
         }
     }
 
-    /// Refuses an entry or query that is empty or larger than `MaxEntryBytes`.
-    fn check_entry(&self, entry: &Bytes) -> Result<(), Status> {
+    /// Refuses an entry or query that is empty or larger than `MaxEntryBytes`. `noun` and `verb` name it, and what is done with it.
+    fn check_size(&self, bytes: usize, noun: &str, verb: &str) -> Result<(), Status> {
         let limit = self.shared.config.max_entry_bytes;
-        if entry.is_empty() {
-            return self.refuse(
-                ErrorKind::Invalid,
-                "the entry is empty: there is nothing to put",
-            );
+        if bytes == 0 {
+            let sentence = format!("the {noun} is empty: there is nothing to {verb}");
+            return self.refuse(ErrorKind::Invalid, &sentence);
         }
-        if entry.len() > limit {
+        if bytes > limit {
             let sentence = format!(
-                "the entry has {} bytes, and MaxEntryBytes is {limit}: nothing was put",
-                entry.len()
+                "the {noun} has {bytes} bytes, and MaxEntryBytes is {limit}: nothing was {verb}"
             );
             return self.refuse(ErrorKind::TooLarge, &sentence);
         }
@@ -733,7 +730,7 @@ impl ClientService {
         let arrived = Instant::now();
         // Checks the client's role and the cluster id, and computes the deadline.
         let admitted = self.admit("PutEntry", role, &mut request).await?;
-        self.check_entry(&request.entry)?;
+        self.check_size(request.entry.len(), "entry", "put")?;
         // What to do if the connection to the leader breaks. Without a session a retry could apply the entry twice, so the client is
         // told "outcome unknown". With a session a retry is safe.
         let mut if_broken = IfBroken::NoRetry;
@@ -790,7 +787,8 @@ impl ClientService {
         if let Some(to) = to
             && !self.shared.core().latest.is_voter(to)
         {
-            let sentence = format!("{to} is no voter of this cluster: it cannot lead");
+            let name = self.shared.name_of(to);
+            let sentence = format!("{name} ({to}) is no voter of this cluster: it cannot lead");
             return self.refuse(ErrorKind::Invalid, &sentence);
         }
         // If the connection to the leader breaks, a request with a target can be retried. One without a target cannot: the new leader
@@ -927,7 +925,7 @@ impl Raft for ClientService {
         let deadline = self.deadline(request.timeout_ms, MAX_CLIENT_WAIT);
         let cluster = self.check_cluster(&request.cluster_id, deadline).await?;
         // A query has the same limits as an entry: not empty, and not too large.
-        self.check_entry(&request.query)?;
+        self.check_size(request.query.len(), "query", "read")?;
         let answer = self.reads.query(&request, deadline);
         let reply = self.answered(answer.await)?.into_inner();
         // A query has only three kinds of results. Whatever else the state machine says counts as a rejection.
