@@ -486,7 +486,8 @@ impl Survivors {
         let unseen = match unseen.is_empty() {
             true => String::new(),
             false => format!(
-                " {} must be switched off, for nobody here can tell: if they run, they may go on as the old cluster.",
+                " {} must be switched off, for nobody here can tell: if they run, they may go on as the old cluster. \
+                 Before you start one of them with its data, name {name} in its `Introducers`, or both clusters may take writes.",
                 unseen.join(", ")
             ),
         };

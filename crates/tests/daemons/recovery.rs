@@ -272,6 +272,8 @@ fn a_recovery_from_a_node_that_has_left_warns_of_old_nodes() {
         let data = cluster.data(node).display().to_string();
         let said = refused(&recover(&cluster, node, &["--data", &data]));
         assert_eq!(said.contains("had left the cluster"), has_left, "{said}");
+        // A node that was removed while it was off does not know that it has left.
+        assert!(said.contains("in its `Introducers`"), "{said}");
     }
 }
 

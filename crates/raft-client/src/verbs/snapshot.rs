@@ -178,11 +178,10 @@ impl Restore {
         let info = placed?;
         let sentence = format!(
             "The state {} waits in {}\n\
-             Now start this node first, as the first introducer or with FoundAlone: it begins a new \
-             cluster. Then start the others with empty data directories: they join. Sessions of the old \
-             cluster have expired. When it runs, save a new snapshot: a second restore of this one would give out the same lock \
-             tokens again. {KEEP_FILES}. The first node of a secure cluster needs secure/authority.pem: if it has none, copy that \
-             of a former voter",
+             1. Start this node first, as the first introducer or with FoundAlone: it begins a new cluster, without the old sessions. \
+             In a secure cluster it needs secure/authority.pem: if it has none, copy that of a former voter.\n\
+             2. Start the others with empty data directories: they join. {KEEP_FILES}.\n\
+             3. Save a new snapshot: a second restore of this one would give out the same lock tokens again.",
             as_of(&info),
             self.data.join(RESTORE_FILE).display()
         );
