@@ -75,8 +75,8 @@ impl Node {
                     Done::Nothing
                 }
                 Task::StartAgain => anyhow::bail!(
-                    "the log does not take reports of this start of the store any more: it begins again. If that happens again \
-                     and again, two nodes have copies of one folder, and cannot reach each other at port 6006"
+                    "the log does not take reports of this start of the store any more: it begins again. That is normal once, \
+                     if it was taken off the list while it was away. If that happens again and again, two nodes have copies of one folder, and cannot reach each other at port 6006"
                 ),
             };
         }
