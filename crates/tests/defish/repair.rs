@@ -111,6 +111,35 @@ fn uploads_do_not_wait_for_a_node_that_is_known_to_hang() {
 }
 
 #[test]
+fn a_small_upload_gives_up_early_when_the_nodes_that_it_needs_hang() {
+    let files = Files::started(3);
+    let leader = files.cluster.wait_for_voters(3, SOON);
+    files.says(leader, &["put", "/dev/null", "photos/empty"]);
+    for node in (1..=3).filter(|it| *it != leader) {
+        files
+            .cluster
+            .signal_process(node, Process::StateMachine, Signal::STOP);
+    }
+    // The system takes these bytes for a process that reads nothing, so only the answer is missing.
+    let here = files.file("here");
+    std::fs::write(&here, vec![7; 5000]).unwrap();
+    let mut put = files.command(leader, &["put", &here, "photos/cat"]);
+    let mut put = Running(put.spawn().unwrap());
+    let refusal = files.cluster.eventually("it is refused", SOON, |it| {
+        let log = it.log(leader, Process::StateMachine);
+        let line = log.lines().find(|it| it.contains("an upload was refused"));
+        line.map(str::to_owned)
+    });
+    assert!(refusal.contains("seem to hang or to be off"), "{refusal}");
+    for node in (1..=3).filter(|it| *it != leader) {
+        files
+            .cluster
+            .signal_process(node, Process::StateMachine, Signal::CONT);
+    }
+    assert!(put.0.wait().unwrap().success(), "the client tries again");
+}
+
+#[test]
 fn uploads_prefer_nodes_that_have_failed_once_to_dead_ones() {
     let mut files = Files::started(5);
     files.says(1, &["put", "/dev/null", "photos/empty"]);

@@ -34,7 +34,7 @@ const _: () = assert!(COLLECTED_BYTES_MAX >= INLINE_BYTES as u64);
 /// How many pieces may wait for one store.
 const PIECES_WAITING: usize = 8;
 
-/// A store that takes no more bytes for so long is left out.
+/// A store that takes no more bytes for so long is left out. So is a silent store that has all bytes, and does not acknowledge them.
 const STORE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The same for a store that is known to be silent, if the part can do without it.
@@ -222,7 +222,8 @@ struct Replication {
     needed: usize,
     /// The stores that still take pieces, by their ids.
     senders: Vec<(u64, mpsc::Sender<Bytes>)>,
-    answers: JoinSet<anyhow::Result<Holder>>,
+    /// The answer of each store, with its id.
+    answers: JoinSet<(u64, anyhow::Result<Holder>)>,
 }
 
 impl Replication {
@@ -264,8 +265,9 @@ impl Replication {
         for store in chosen.into_iter().take(COPIES) {
             let (sender, pieces) = mpsc::channel(PIECES_WAITING);
             senders.push((store.id, sender));
-            let (node, store) = (node.clone(), store.clone());
-            answers.spawn(node.send_copy(store, id, put.file.size, pieces));
+            let (node, store, store_id) = (node.clone(), store.clone(), store.id);
+            let copy = node.send_copy(store, id, put.file.size, pieces);
+            answers.spawn(copy.map(move |answer| (store_id, answer)));
         }
         // The label is a trailer after the bytes on each disk. It names their file, so that files can be rescued without the index.
         let label = Label {
@@ -353,15 +355,35 @@ impl Replication {
         let stores = self.node.index.stores().await.unwrap_or_default();
         let is_leaving = |store| stores.iter().any(|it| it.id == store && it.leaving);
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
-        let mut deadline = begun + patience;
-        while let Ok(Some(answer)) = timeout_at(deadline, self.answers.join_next()).await {
+        let (mut deadline, mut awaited) = (begun + patience, asked.clone());
+        loop {
+            let next_check = deadline.min(Instant::now() + STORE_PAUSE);
+            let Ok(answer) = timeout_at(next_check, self.answers.join_next()).await else {
+                if next_check == deadline {
+                    break;
+                }
+                // A slow disk is worth the wait. A store that answers no question is not: the client's next attempt avoids it.
+                let may_answer = |store: &&u64| self.node.state_of(**store) != StoreState::Silent;
+                if holders.len() + awaited.iter().filter(may_answer).count() < self.needed {
+                    reasons.push("the other nodes seem to hang or to be off".to_owned());
+                    break;
+                }
+                continue;
+            };
+            let answer = match answer {
+                Some(Ok((store, answer))) => {
+                    awaited.retain(|it| *it != store);
+                    answer
+                }
+                Some(Err(panicked)) => Err(panicked.into()),
+                None => break,
+            };
             match answer {
-                Ok(Ok(it)) if is_leaving(it.store) => {
+                Ok(it) if is_leaving(it.store) => {
                     reasons.push("a node has begun to leave, so try again".to_owned())
                 }
-                Ok(Ok(holder)) => holders.push(holder),
-                Ok(Err(reason)) => reasons.push(format!("{reason:#}")),
-                Err(panicked) => reasons.push(panicked.to_string()),
+                Ok(holder) => holders.push(holder),
+                Err(reason) => reasons.push(format!("{reason:#}")),
             }
             if holders.len() == self.needed {
                 // There are enough copies, so a slow store must not delay the client much. Wait as long again as it took so far, and
