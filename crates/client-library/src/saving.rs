@@ -80,9 +80,11 @@ impl Client {
             }
             let time_left = until(deadline);
             if time_left <= PAUSE {
-                // If the timeout ended this transfer, the reason of the previous failure is the better explanation.
-                let earlier = previous_failure.filter(|_| time_left.is_zero());
-                return Err(ClientError::NoSnapshot(earlier.unwrap_or(reason)));
+                // If the timeout ended this transfer, the previous failure may be why the time was too short.
+                if let Some(earlier) = previous_failure.filter(|_| time_left.is_zero()) {
+                    reason = format!("{reason}; before that, {earlier}");
+                }
+                return Err(ClientError::NoSnapshot(reason));
             }
             previous_failure = Some(reason);
             sleep(PAUSE).await;

@@ -132,7 +132,7 @@ async fn a_transfer_that_is_cut_begins_again_at_another_node() {
     }
 }
 
-/// The error names why the previous transfer broke off, not that the time was up during the next one.
+/// The error names why the previous transfer broke off, and also that the time was up during the next one.
 #[tokio::test]
 async fn the_end_of_the_time_hides_no_reason() {
     let folder = tempfile::tempdir().unwrap();
@@ -145,6 +145,7 @@ async fn the_end_of_the_time_hides_no_reason() {
     let ran = save(&[&node], &file, &[]).await;
     assert_eq!(ran.code, i32::from(ExitCode::NoSnapshot.number()));
     assert_eq!(node.node.saved.lock().unwrap().len(), 2);
+    ran.assert_says("no more came in time");
     ran.assert_says("the disk is gone");
 }
 
