@@ -15,7 +15,7 @@ use wire::raft::{
 };
 
 use crate::basics::{hex, locked, until};
-use crate::connection::{Connections, connect_deadline};
+use crate::connection::Connections;
 use crate::credentials::Credentials;
 use crate::endpoints::{Endpoint, Resolved, resolve};
 use crate::error::ClientError;
@@ -393,6 +393,9 @@ impl Client {
             if let Some(result) = self.round(request, deadline, &mut attempts, resolved).await {
                 return result.map_err(|failure| self.give_up(attempts, Some(failure)));
             }
+            self.shared
+                .connections
+                .double_deadline_after(&attempts.round);
             let wait = back_off(&mut pause).max(std::mem::take(&mut attempts.retry_after));
             // When the next attempt would end, if it got only the shortest time that is worth trying.
             let next_attempt_end = Instant::now() + wait + self.shortest_attempt();
@@ -573,7 +576,7 @@ impl Client {
     /// Makes the leader that a node named the next address to try, which is the last one in the list. If we cannot connect to
     /// the leader, the list stays as it is, and one of the other nodes forwards the request.
     async fn redirect(&mut self, leader: Leader, deadline: Instant, to_try: &mut Vec<SocketAddr>) {
-        let time_limit = connect_deadline(until(deadline), 1);
+        let time_limit = self.shared.connections.share_of(until(deadline), 1);
         let connected = self.shared.connections.get(leader.address, time_limit);
         if connected.await.is_err() {
             return;
@@ -628,7 +631,7 @@ impl Client {
         send: impl FnOnce(Calls, Duration) -> F,
     ) -> Result<T, CallFailure> {
         let connections = &self.shared.connections;
-        let connect_deadline = connect_deadline(until(deadline), candidates);
+        let connect_deadline = connections.share_of(until(deadline), candidates);
         let connection = connections.get(address, connect_deadline).await?;
         let left = until(deadline).min(time_limit);
         let failure = match answer_or_failure(timeout(left, send(connection.clone(), left)).await) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use wire::calls::Calls;
 use wire::causes::{find_cause, root_cause};
@@ -20,10 +20,17 @@ use wire::raft::raft_client::RaftClient;
 use crate::basics::locked;
 use crate::credentials::Credentials;
 use crate::request::MESSAGE_BYTES_MAX;
+use crate::retry::Round;
 
 /// How long one attempt to connect may take. The address of a removed container never answers, and must not use up
 /// the whole timeout.
 pub const CONNECT_DEADLINE: Duration = Duration::from_millis(300);
+
+/// If no node accepts a connection in time, they may all be far away. Then the deadline doubles, up to this one.
+const CONNECT_DEADLINE_MAX: Duration = Duration::from_millis(1200);
+
+/// How long a doubled deadline holds. The cause may have been an outage, and afterwards dead nodes should cost little again.
+const DOUBLED_DEADLINE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The shortest deadline for a connection when many addresses share the time.
 const CONNECT_DEADLINE_MIN: Duration = Duration::from_millis(50);
@@ -51,6 +58,16 @@ pub struct ConnectError {
     pub refused: bool,
     /// Whether the client or the node did not accept the certificate of the other.
     pub denied: bool,
+    /// Whether the deadline passed.
+    pub timed_out: bool,
+}
+
+/// What is needed to open a connection that is not shared.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    pub(crate) credentials: Credentials,
+    /// See [`Connections::deadline`].
+    pub(crate) deadline: Duration,
 }
 
 /// Connections by address. All clones of a client use them.
@@ -60,6 +77,8 @@ pub struct Connections {
     open: Mutex<BTreeMap<SocketAddr, Arc<OnceCell<Calls>>>>,
     /// An address that is being connected to in the background, and the task for it.
     background: Mutex<(Option<SocketAddr>, JoinSet<()>)>,
+    /// A deadline that is longer than [`CONNECT_DEADLINE`], and since when it holds.
+    doubled: Mutex<Option<(Duration, Instant)>>,
 }
 
 impl Connections {
@@ -69,6 +88,38 @@ impl Connections {
             credentials,
             ..Self::default()
         }
+    }
+
+    /// How long one attempt to connect may take now.
+    pub(crate) fn deadline(&self) -> Duration {
+        match *locked(&self.doubled) {
+            Some((deadline, since)) if since.elapsed() < DOUBLED_DEADLINE_LIFETIME => deadline,
+            _ => CONNECT_DEADLINE,
+        }
+    }
+
+    /// Doubles the [deadline](Self::deadline) if `round` has reached no node, and more time may help. Returns whether it has grown.
+    pub(crate) fn double_deadline_after(&self, round: &Round) -> bool {
+        let before = self.deadline();
+        if !round.may_need_more_time_to_connect() || before >= CONNECT_DEADLINE_MAX {
+            return false;
+        }
+        *locked(&self.doubled) = Some((before * 2, Instant::now()));
+        true
+    }
+
+    pub(crate) fn connector(&self) -> Connector {
+        Connector {
+            credentials: self.credentials.clone(),
+            deadline: self.deadline(),
+        }
+    }
+
+    /// The time for connecting to one of `candidates` addresses, at most [`Self::deadline`]. Two more shares of `left` remain for the
+    /// call itself.
+    pub(crate) fn share_of(&self, left: Duration, candidates: usize) -> Duration {
+        let share = left / u32::try_from(candidates.saturating_add(2)).unwrap_or(u32::MAX);
+        share.clamp(CONNECT_DEADLINE_MIN, self.deadline())
     }
 
     /// Returns the connection to an address; opens one if needed. Callers that need the same one wait for it together.
@@ -102,12 +153,12 @@ impl Connections {
             return;
         }
         // The cell is the shared slot for this address. The task stores the connection there, where later requests find it.
-        let (cell, credentials) = (self.cell(address), self.credentials.clone());
+        let (cell, connector) = (self.cell(address), self.connector());
         // Dropping the old set cancels its task.
         *task = JoinSet::new();
         task.spawn(async move {
             // A failure does no harm: the client keeps sending to a follower, which forwards to the leader.
-            let _ = open(&cell, &credentials, address, CONNECT_DEADLINE).await;
+            let _ = open(&cell, &connector.credentials, address, connector.deadline).await;
         });
         *connecting_to = Some(address);
     }
@@ -173,15 +224,9 @@ async fn open(
 fn timed_out(deadline: Duration) -> ConnectError {
     ConnectError {
         reason: format!("no answer within {} ms", deadline.as_millis()),
+        timed_out: true,
         ..ConnectError::default()
     }
-}
-
-/// The time for connecting to one of `candidates` addresses, at most [`CONNECT_DEADLINE`]. Two more shares of `left`
-/// remain for the call itself.
-pub fn connect_deadline(left: Duration, candidates: usize) -> Duration {
-    let share = left / u32::try_from(candidates.saturating_add(2)).unwrap_or(u32::MAX);
-    share.clamp(CONNECT_DEADLINE_MIN, CONNECT_DEADLINE)
 }
 
 /// Opens a connection.
@@ -218,7 +263,8 @@ pub async fn open_channel(
         Box::pin(async move {
             // The TCP connect keeps the short `deadline`, so that TLS does not delay the detection of a dead machine.
             let tcp = timeout(deadline, TcpStream::connect(address)).await;
-            let stream = tcp.map_err(|_| io::Error::other(timed_out(deadline).reason))??;
+            let too_late = |_| io::Error::new(io::ErrorKind::TimedOut, timed_out(deadline).reason);
+            let stream = tcp.map_err(too_late)??;
             stream.set_nodelay(true)?;
             wire::listen::limit_unsent_bytes(&stream, UNSENT_BYTES);
             credentials.start_tls(address, stream).await
@@ -245,6 +291,7 @@ pub(crate) fn reason_of(error: &(dyn Error + 'static)) -> ConnectError {
             None => root_cause(error),
         },
         refused,
+        timed_out: kind == Some(io::ErrorKind::TimedOut),
         denied: kind == Some(io::ErrorKind::PermissionDenied) && !is_os_error,
     }
 }

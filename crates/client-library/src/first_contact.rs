@@ -16,8 +16,7 @@ use wire::raft::{StatusReply, StatusRequest};
 
 use crate::basics::{hex, until};
 use crate::client::Client;
-use crate::connection::{CONNECT_DEADLINE, connect, service};
-use crate::credentials::Credentials;
+use crate::connection::{CONNECT_DEADLINE, Connector, connect, service};
 use crate::endpoints::{Resolved, resolve};
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
@@ -37,12 +36,12 @@ pub(crate) const STATUS_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Asks one node for its status; also returns the connection.
 pub(crate) async fn ask_for_status(
-    credentials: Credentials,
+    connector: Connector,
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<(Channel, StatusReply), CallFailure> {
-    let time_limit = until(deadline).min(CONNECT_DEADLINE);
-    let channel = connect(&credentials, address, time_limit).await?;
+    let time_limit = until(deadline).min(connector.deadline);
+    let channel = connect(&connector.credentials, address, time_limit).await?;
     let mut raft = service(channel.clone());
     let time_limit = until(deadline).min(STATUS_DEADLINE);
     let reply = answer_or_failure(timeout(time_limit, raft.status(StatusRequest {})).await)?;
@@ -94,8 +93,10 @@ impl Client {
             }
             return Ok(Some(resolved));
         }
-        // Waits at most a quarter of the time for a first answer, so that the request itself has time left.
-        let wait_until = Instant::now() + FIRST_ANSWER.min(left / 4);
+        // Waits at most a quarter of the time for a first answer, so that the request itself has time left. Nodes that are far away
+        // need their extra time twice: to connect, and to answer.
+        let extra = shared.connections.deadline() - CONNECT_DEADLINE;
+        let wait_until = Instant::now() + (FIRST_ANSWER + 2 * extra).min(left / 4);
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.
@@ -137,7 +138,7 @@ impl Client {
     ) -> BTreeMap<SocketAddr, StatusReply> {
         let mut asking = JoinSet::new();
         for address in addresses.iter().copied().take(ASKED_MAX) {
-            let status = ask_for_status(self.options.credentials.clone(), address, deadline);
+            let status = ask_for_status(self.shared.connections.connector(), address, deadline);
             asking.spawn(async move { (address, status.await) });
         }
         let mut statuses = BTreeMap::new();

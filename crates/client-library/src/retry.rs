@@ -46,6 +46,14 @@ impl Round {
             && next_attempt >= begun + REFUSED_PATIENCE
     }
 
+    /// Whether no address has accepted a connection, and at least one has not answered in time.
+    pub(crate) fn may_need_more_time_to_connect(&self) -> bool {
+        let mut failures = self.failures.iter().map(|(_, failure)| failure);
+        let is_late =
+            |it: &CallFailure| matches!(it, CallFailure::Connect(error) if error.timed_out);
+        failures.clone().any(is_late) && failures.all(|it| matches!(it, CallFailure::Connect(_)))
+    }
+
     /// The error when nothing was written. It is the `most_informative` failure, unless that only says that there was no
     /// connection.
     pub(crate) fn error(

@@ -16,8 +16,7 @@ use wire::tls::SPEAKS_PLAIN_TEXT;
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable, until};
 use crate::client::Client;
-use crate::connection::{CONNECT_DEADLINE, connect};
-use crate::credentials::Credentials;
+use crate::connection::{CONNECT_DEADLINE, Connector, connect};
 use crate::endpoints::resolve;
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
@@ -153,9 +152,9 @@ impl Client {
     pub async fn status(&mut self) -> Result<Survey, ClientError> {
         let deadline = self.deadline();
         let mut found = self.survey(ROUNDS_MAX, deadline).await?;
-        let credentials = &self.options.credentials;
-        found.await_fresh_contacts(credentials, deadline).await;
-        found.find_idle_voters(credentials, deadline).await;
+        let connector = &self.shared.connections.connector();
+        found.await_fresh_contacts(connector, deadline).await;
+        found.find_idle_voters(connector, deadline).await;
         Ok(summary(&found))
     }
 
@@ -446,6 +445,7 @@ impl Client {
                 Ok(found) => return Ok(found),
                 Err(failed) => failed,
             };
+            self.shared.connections.double_deadline_after(&failed);
             let next_attempt = Instant::now() + back_off(&mut pause);
             // An attempt without time to connect would only replace a good error by a poor one.
             if next_attempt + CONNECT_DEADLINE >= deadline
@@ -457,17 +457,27 @@ impl Client {
         }
     }
 
-    /// A survey with a single attempt, for commands that report the state of this moment.
+    /// A survey with a single attempt, for commands that report the state of this moment. It is only repeated to give nodes that are far
+    /// away more time to connect.
     async fn survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, ClientError> {
-        let found = self.try_survey(rounds, deadline).await;
-        found.map_err(|failed| failed.error(&self.options.endpoints, None))
+        loop {
+            let failed = match self.try_survey(rounds, deadline).await {
+                Ok(found) => return Ok(found),
+                Err(failed) => failed,
+            };
+            let connections = &self.shared.connections;
+            let has_grown = connections.double_deadline_after(&failed);
+            if !has_grown || until(deadline) < connections.deadline() {
+                return Err(failed.error(&self.options.endpoints, None));
+            }
+        }
     }
 
     /// Asks the endpoints for their status, then the nodes that they name, and so on for `rounds` rounds: with 1, only the endpoints.
     /// The answers are sorted by address. It is an error if no node answers.
     async fn try_survey(&mut self, rounds: usize, deadline: Instant) -> Result<Answers, Round> {
         let resolved = resolve(&self.options.endpoints, until(deadline)).await;
-        let ask = |address| status_of(self.options.credentials.clone(), address, deadline);
+        let ask = |address| status_of(self.shared.connections.connector(), address, deadline);
         // `named` picks the addresses for the next round: nodes that an answer mentions, and that have not answered yet.
         let endpoints = &resolved.addresses;
         let named = |all: &[_]| named_without_answer(&split_off_foreign(all, endpoints).0);
@@ -500,11 +510,11 @@ impl Client {
 
 /// Asks one node for its status, on a connection of its own.
 async fn status_of(
-    credentials: Credentials,
+    connector: Connector,
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<StatusReply, CallFailure> {
-    Ok(ask_for_status(credentials, address, deadline).await?.1)
+    Ok(ask_for_status(connector, address, deadline).await?.1)
 }
 
 impl Answers {
@@ -512,7 +522,7 @@ impl Answers {
     /// heard from it a moment ago. Either the node has just died, or only this client cannot reach it. To find out which, this
     /// polls the leader until the leader has heard from the node after the refusal, or has not heard from it for too long. The
     /// leader's last answer replaces its first one. The answers of the other nodes stay as they are.
-    async fn await_fresh_contacts(&mut self, credentials: &Credentials, deadline: Instant) {
+    async fn await_fresh_contacts(&mut self, connector: &Connector, deadline: Instant) {
         let (refusals_seen_at, refused) = (Instant::now(), self.refused());
         for (address, answer) in std::mem::take(&mut self.answers) {
             let mut answer = Ok(answer);
@@ -526,7 +536,7 @@ impl Answers {
             {
                 sleep(RECHECK_PAUSE).await;
                 asked_after = refusals_seen_at.elapsed();
-                answer = status_of(credentials.clone(), address, deadline).await;
+                answer = status_of(connector.clone(), address, deadline).await;
             }
             match answer {
                 Ok(status) => self.answers.push((address, status)),
@@ -539,7 +549,7 @@ impl Answers {
     /// example because their disk is full. It starts with the voters whose match index is below the leader's last index, and
     /// polls the leader for [`STORING_PATIENCE`]. A voter whose match index does not grow in that time is idle. If the deadline
     /// comes first, or the leader fails or changes, nothing is stored.
-    async fn find_idle_voters(&mut self, credentials: &Credentials, deadline: Instant) {
+    async fn find_idle_voters(&mut self, connector: &Connector, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         let Some((address, leader)) = self.leader() else {
             return;
@@ -552,7 +562,7 @@ impl Answers {
                 return;
             }
             sleep(RECHECK_PAUSE).await;
-            let Ok(latest) = status_of(credentials.clone(), *address, deadline).await else {
+            let Ok(latest) = status_of(connector.clone(), *address, deadline).await else {
                 return;
             };
             if !leads(&latest) || latest.term != leader.term {

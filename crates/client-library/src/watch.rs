@@ -192,6 +192,7 @@ impl Watch<'_> {
             }
             // Remembers the refusal of the node with the longest history: in a later round the time may be up before it answers.
             best_compacted = least_compacted(&round).or(best_compacted);
+            self.client.shared.connections.double_deadline_after(&round);
             let wait = back_off(&mut round_pause);
             let next_attempt = Instant::now() + wait;
             // Gives up after about a second if no node has ever served this watch, and in this round every address has refused

@@ -450,6 +450,21 @@ async fn dead_addresses_and_names_cost_little() {
     );
 }
 
+/// To the client, a node that is far away looks like one that is gone.
+#[tokio::test]
+async fn a_connection_gets_more_time_while_no_node_accepts_one() {
+    let (hole, _kept) = black_hole().await;
+    let endpoints = format!("{hole},{}", nobody());
+    let error = client_of(&endpoints, 60_000).status().await.unwrap_err();
+    assert!(error.to_string().contains("within 1200 ms"), "{error}");
+
+    // A client keeps what its requests have learnt. Otherwise this status would have no time for its third attempt.
+    let mut client = client_of(&endpoints, 2000);
+    client.query(ENTRY, false).await.unwrap_err();
+    let error = client.status().await.unwrap_err();
+    assert!(error.to_string().contains("within 1200 ms"), "{error}");
+}
+
 #[tokio::test]
 async fn many_dead_addresses_share_the_time() {
     let mut holes = Vec::new();

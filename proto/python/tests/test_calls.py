@@ -157,6 +157,21 @@ def test_the_time_doubles_with_each_further_attempt_at_a_silent_node(refusing, s
     assert [round(ask.seconds) for ask in cluster.asked] == seconds
 
 
+def test_a_connection_gets_more_time_while_no_node_accepts_one():
+    def answer_from_far_away(step):
+        return reply("Query", kind=OK) if step.connect_factor > 2 else Failure("timed out")
+
+    cluster = Cluster()
+    cluster.do = answer_from_far_away
+    cluster.run(cluster.calls.query(b"x"))
+    assert [ask.connect_factor for ask in cluster.asked] == [1, 1, 1, 2, 2, 2, 4]
+    cluster.run(cluster.calls.query(b"x"))
+    assert len(cluster.asked) == 8, "the next call begins with what the first has learnt"
+    cluster.now += calls.CONNECT_FACTOR_SECONDS
+    cluster.run(cluster.calls.query(b"x"))
+    assert cluster.asked[8].connect_factor == 1
+
+
 def test_long_attempts_at_programs_that_hang_leave_time_for_the_last_node():
     def only_the_sixth_answers(step):
         cluster.now += step.seconds

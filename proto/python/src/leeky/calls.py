@@ -23,6 +23,12 @@ SECONDS_PER_BYTE = 4e-6
 #: How long a connection may take to come about. The address of a machine that is gone never answers.
 CONNECT_SECONDS = 0.3
 
+#: If no node accepts a connection, they may all be far away. Then the time doubles, up to this factor.
+CONNECT_FACTOR_MAX = 4
+
+#: How long that factor holds. The cause may have been an outage, and afterwards dead nodes should cost little again.
+CONNECT_FACTOR_SECONDS = 60.0
+
 #: In a secure cluster, question and answer go to and fro three times before a node has accepted the client.
 TLS_SECONDS = 3 * CONNECT_SECONDS
 
@@ -70,6 +76,8 @@ class Ask(NamedTuple):
     method: str
     request: Any
     seconds: float
+    #: A new connection may take so many times as long as usual.
+    connect_factor: int = 1
 
 
 class AskAll(NamedTuple):
@@ -176,6 +184,7 @@ class Calls:
 
     def __init__(self, seconds: float, now: Callable[[], float], connect_seconds: float = CONNECT_SECONDS) -> None:
         self._seconds, self._now, self._connect_seconds = seconds, now, connect_seconds
+        self._factor_until = 1, 0.0
         self._cluster = b""
         self._is_compared = False
         self._home = ""
@@ -272,7 +281,7 @@ class Calls:
                     cluster_id=self._cluster, timeout_ms=answer_ms, **fields
                 )
                 asked_at = self._now()
-                reply = yield Ask(address, method, request, seconds)
+                reply = yield Ask(address, method, request, seconds, self._connect_factor())
                 if not isinstance(reply, Failure):
                     self._cluster = self._cluster or reply.cluster_id
                     self._home = address
@@ -308,6 +317,9 @@ class Calls:
                 if leader and leader != address and redirects < REDIRECTS_MAX:
                     redirects += 1
                     queue = [leader, *(other for other in queue if other != leader)]
+            if not is_hopeless and not any(failure.kind or failure.was_sent for failure in heard.values()):
+                factor = min(self._connect_factor() * 2, CONNECT_FACTOR_MAX)
+                self._factor_until = factor, self._now() + CONNECT_FACTOR_SECONDS
             wait = max(wait, pause * random.uniform(0.5, 1.0))
             pause = min(pause * 2, PAUSE_SECONDS[1])
             until = min(deadline, begun + REFUSED_PATIENCE_SECONDS) if is_hopeless else deadline
@@ -318,6 +330,10 @@ class Calls:
                     raise NotWritten(f"{_error(heard, doubt)}, because no endpoint has resolved. Check their names")
                 raise _error(heard, doubt)
             yield Sleep(wait)
+
+    def _connect_factor(self) -> int:
+        factor, until = self._factor_until
+        return factor if self._now() < until else 1
 
     def _avoid(self, address: str) -> None:
         # A new dictionary, because other threads may be reading the old one.
@@ -334,7 +350,9 @@ class Calls:
         self._addresses = yield self._resolve(deadline)
         if len(self._addresses) > 1:
             request = wire.message("raft.v1.StatusRequest")()
-            asks = [Ask(address, "Status", request, self._connect_seconds) for address in self._addresses]
+            factor = self._connect_factor()
+            seconds = min(self._connect_seconds * factor, max(self._connect_seconds, (deadline - self._now()) / 4))
+            asks = [Ask(address, "Status", request, seconds, factor) for address in self._addresses]
             replies = yield AskAll(asks)
             clusters: dict[bytes, str] = {}
             for address, reply in zip(self._addresses, replies):

@@ -175,7 +175,7 @@ class Client(_Base):
         node, until = self._nodes.get(ask.address), time.monotonic() + ask.seconds
         if node is None:
             try:
-                self._reach(ask.address, ask.seconds)
+                self._reach(ask.address, ask.seconds, ask.connect_factor)
             except OSError as error:
                 return _no_connection(error, self._credential)
             node = self._nodes.setdefault(ask.address, Node(ask.address, self._credential))
@@ -184,10 +184,10 @@ class Client(_Base):
         except (grpc.RpcError, ValueError) as error:
             return self._failed(ask.address, error)
 
-    def _reach(self, address: str, seconds: float) -> None:
-        with socket.create_connection(_place(address), min(CONNECT_SECONDS, seconds)) as stream:
+    def _reach(self, address: str, seconds: float, factor: int) -> None:
+        with socket.create_connection(_place(address), min(CONNECT_SECONDS * factor, seconds)) as stream:
             if self._credential:
-                stream.settimeout(min(TLS_SECONDS, seconds))
+                stream.settimeout(min(TLS_SECONDS * factor, seconds))
                 with self._credential.context.wrap_socket(stream, server_hostname=NODE) as secured:
                     secured.sendall(QUESTION)
                     secured.recv(1)
@@ -236,7 +236,7 @@ class AsyncClient(_Base):
         node, until = self._nodes.get(ask.address), time.monotonic() + ask.seconds
         if node is None:
             try:
-                await self._reach(ask.address, ask.seconds)
+                await self._reach(ask.address, ask.seconds, ask.connect_factor)
             except (OSError, asyncio.TimeoutError) as error:
                 return _no_connection(error, self._credential)
             node = self._nodes.setdefault(ask.address, Node(ask.address, self._credential))
@@ -256,16 +256,16 @@ class AsyncClient(_Base):
         except (grpc.RpcError, ValueError) as error:
             return self._failed(ask.address, error)
 
-    async def _reach(self, address: str, seconds: float) -> None:
+    async def _reach(self, address: str, seconds: float, factor: int) -> None:
         opened = asyncio.open_connection(*_place(address))
-        (await asyncio.wait_for(opened, min(CONNECT_SECONDS, seconds)))[1].close()
+        (await asyncio.wait_for(opened, min(CONNECT_SECONDS * factor, seconds)))[1].close()
         if self._credential:
             context = self._credential.context
             secured = asyncio.open_connection(*_place(address), ssl=context, server_hostname=NODE)
-            reader, writer = await asyncio.wait_for(secured, min(TLS_SECONDS, seconds))
+            reader, writer = await asyncio.wait_for(secured, min(TLS_SECONDS * factor, seconds))
             try:
                 writer.write(QUESTION)
-                await asyncio.wait_for(reader.read(1), min(TLS_SECONDS, seconds))
+                await asyncio.wait_for(reader.read(1), min(TLS_SECONDS * factor, seconds))
             finally:
                 writer.close()
 
