@@ -123,8 +123,8 @@ struct Attempts {
     is_machine_slow: bool,
     /// The nodes that have got the request, and have not answered in time.
     silent: BTreeSet<SocketAddr>,
-    /// How often the time for an attempt at such a node has been doubled.
-    doublings: u32,
+    /// How often such a node has been silent again. Each time doubles the time for the next attempt at one of them.
+    repeated_silences: u32,
 }
 
 impl Client {
@@ -456,8 +456,8 @@ impl Client {
                 time_limit = time_limit.max(until(deadline) / 2);
             } else if attempts.silent.contains(&address) {
                 // The network may be too slow for a large entry or answer. But the node may also hang, so the time grows in steps.
-                attempts.doublings += 1;
-                let doubled = time_limit.saturating_mul(2u32.saturating_pow(attempts.doublings));
+                let factor = 2u32.saturating_pow(attempts.repeated_silences + 1);
+                let doubled = time_limit.saturating_mul(factor);
                 time_limit = time_limit.max(doubled.min(until(deadline) / 2));
             }
             let half_time = Instant::now() + until(deadline).min(time_limit) / 2;
@@ -722,8 +722,8 @@ impl Attempts {
         self.reached_a_daemon |=
             !matches!(failure, CallFailure::Connect(_)) && !failure.is_hopeless();
         self.round.failures.push((address, failure.clone()));
-        if matches!(failure, CallFailure::Silent) {
-            self.silent.insert(address);
+        if matches!(failure, CallFailure::Silent) && !self.silent.insert(address) {
+            self.repeated_silences += 1;
         }
         if request.writes() && failure.may_have_executed() {
             self.maybe_executed = Some((address, failure.clone()));

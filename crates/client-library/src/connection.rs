@@ -221,7 +221,7 @@ async fn open(
 }
 
 /// The error when the machine has not answered within this time.
-fn timed_out(deadline: Duration) -> ConnectError {
+pub(crate) fn timed_out(deadline: Duration) -> ConnectError {
     ConnectError {
         reason: format!("no answer within {} ms", deadline.as_millis()),
         timed_out: true,

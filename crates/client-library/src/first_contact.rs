@@ -16,7 +16,7 @@ use wire::raft::{StatusReply, StatusRequest};
 
 use crate::basics::{hex, until};
 use crate::client::Client;
-use crate::connection::{CONNECT_DEADLINE, Connector, connect, service};
+use crate::connection::{CONNECT_DEADLINE, Connector, connect, service, timed_out};
 use crate::endpoints::{Resolved, resolve};
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
@@ -40,8 +40,16 @@ pub(crate) async fn ask_for_status(
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<(Channel, StatusReply), CallFailure> {
-    let time_limit = until(deadline).min(connector.deadline);
-    let channel = connect(&connector.credentials, address, time_limit).await?;
+    let left = until(deadline);
+    let connecting = connect(
+        &connector.credentials,
+        address,
+        left.min(connector.deadline),
+    );
+    // With TLS, `connect` may take longer than its deadline.
+    let channel = timeout(left, connecting)
+        .await
+        .map_err(|_| timed_out(left))??;
     let mut raft = service(channel.clone());
     let time_limit = until(deadline).min(STATUS_DEADLINE);
     let reply = answer_or_failure(timeout(time_limit, raft.status(StatusRequest {})).await)?;
@@ -93,10 +101,13 @@ impl Client {
             }
             return Ok(Some(resolved));
         }
-        // Waits at most a quarter of the time for a first answer, so that the request itself has time left. Nodes that are far away
-        // need their extra time twice: to connect, and to answer.
-        let extra = shared.connections.deadline() - CONNECT_DEADLINE;
-        let wait_until = Instant::now() + (FIRST_ANSWER + 2 * extra).min(left / 4);
+        // Waits at most a quarter of the time for a first answer, so that the request itself has time left. Nodes that may be far
+        // away get up to half: otherwise they would take the request, and never be compared.
+        let wait = match shared.connections.deadline() {
+            CONNECT_DEADLINE => FIRST_ANSWER.min(left / 4),
+            far => (self.options.credentials.time_limit(far) + far).min(left / 2),
+        };
+        let wait_until = Instant::now() + wait;
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.

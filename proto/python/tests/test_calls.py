@@ -159,6 +159,7 @@ def test_the_time_doubles_with_each_further_attempt_at_a_silent_node(refusing, s
 
 def test_a_connection_gets_more_time_while_no_node_accepts_one():
     def answer_from_far_away(step):
+        cluster.now += 0.4
         return reply("Query", kind=OK) if step.connect_factor > 2 else Failure("timed out")
 
     cluster = Cluster()
@@ -170,6 +171,22 @@ def test_a_connection_gets_more_time_while_no_node_accepts_one():
     cluster.now += calls.CONNECT_FACTOR_SECONDS
     cluster.run(cluster.calls.query(b"x"))
     assert cluster.asked[8].connect_factor == 1
+
+
+def test_clusters_that_are_far_away_are_compared_before_anything_is_written():
+    def from_far_away(step):
+        if isinstance(step, calls.AskAll) and step.requests[0].seconds < 1.6:
+            return [Failure("timed out")] * 3
+        if isinstance(step, calls.Ask) and step.connect_factor == 1:
+            cluster.now += 0.4
+            return Failure("timed out")
+        return carry_out(step)
+
+    cluster = Cluster(clusters=(b"c", b"d", b""))
+    carry_out, cluster.carry_out = cluster.carry_out, from_far_away
+    with pytest.raises(NotWritten, match="several clusters"):
+        cluster.run(cluster.calls.put(b"x"))
+    assert not cluster.asked
 
 
 def test_long_attempts_at_programs_that_hang_leave_time_for_the_last_node():

@@ -246,15 +246,15 @@ class Calls:
         heard: dict[str, Failure] = {}
         doubt = ""
         is_hopeless, is_machine_slow = True, False
-        # The nodes that have not answered in time, and how long the latest repeated attempt at one of them could take.
+        # The nodes that have not answered in time, and how long the next attempt at one of them may take.
         silent: set[str] = set()
-        doubled = patience
+        doubled = patience * 2
         while True:
             # A query begins anew with each attempt. A slow one needs longer ones, once all nodes have had a short one.
             is_slow_query = is_machine_slow and method == "Query"
             queue = [address for address in (self._leader, self._home) if address][:1]
             tried: set[str] = set()
-            has_resolved, redirects, wait = False, 0, 0.0
+            has_resolved, has_timed_out, redirects, wait = False, False, 0, 0.0
             while True:
                 if not queue:
                     if has_resolved:
@@ -274,7 +274,7 @@ class Calls:
                     seconds = left / 2
                 elif address in silent:
                     # The network may be too slow for a large entry or answer. But the node may also hang.
-                    seconds = doubled = min(doubled * 2, left / 2)
+                    seconds = min(doubled, left / 2)
                 seconds = min(left, max(patience, seconds))
                 answer_ms = int(max(seconds - ANSWER_MARGIN, seconds / 2) * 1000) or 1
                 request = wire.message(f"raft.v1.{method}Request")(
@@ -302,7 +302,9 @@ class Calls:
                     self._avoid(address)
                     is_machine_slow |= reply.kind == "STATE_MACHINE_DOWN"
                     if reply.was_sent:
+                        doubled *= 2 if address in silent else 1
                         silent.add(address)
+                has_timed_out |= self._now() - asked_at >= CONNECT_SECONDS
                 is_hopeless = is_hopeless and (reply.is_refused or reply.kind == "DENIED")
                 wait = max(wait, reply.retry_after)
                 if method != "PutEntry" and reply.leaves_doubt:
@@ -317,9 +319,12 @@ class Calls:
                 if leader and leader != address and redirects < REDIRECTS_MAX:
                     redirects += 1
                     queue = [leader, *(other for other in queue if other != leader)]
-            if not is_hopeless and not any(failure.kind or failure.was_sent for failure in heard.values()):
+            if has_timed_out and not any(failure.kind or failure.was_sent for failure in heard.values()):
                 factor = min(self._connect_factor() * 2, CONNECT_FACTOR_MAX)
                 self._factor_until = factor, self._now() + CONNECT_FACTOR_SECONDS
+                # Otherwise nodes that are far away would take the request without this check.
+                if not self._is_compared and not doubt:
+                    yield from self._compare_clusters(deadline)
             wait = max(wait, pause * random.uniform(0.5, 1.0))
             pause = min(pause * 2, PAUSE_SECONDS[1])
             until = min(deadline, begun + REFUSED_PATIENCE_SECONDS) if is_hopeless else deadline
@@ -350,8 +355,10 @@ class Calls:
         self._addresses = yield self._resolve(deadline)
         if len(self._addresses) > 1:
             request = wire.message("raft.v1.StatusRequest")()
-            factor = self._connect_factor()
-            seconds = min(self._connect_seconds * factor, max(self._connect_seconds, (deadline - self._now()) / 4))
+            factor, seconds = self._connect_factor(), self._connect_seconds
+            if factor > 1:
+                # A new connection and its first answer take up to four round trips.
+                seconds = min(4 * seconds * factor, max(deadline - self._now(), 0) / 2)
             asks = [Ask(address, "Status", request, seconds, factor) for address in self._addresses]
             replies = yield AskAll(asks)
             clusters: dict[bytes, str] = {}
