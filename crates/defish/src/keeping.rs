@@ -76,7 +76,8 @@ impl Node {
                 }
                 Task::StartAgain => anyhow::bail!(
                     "the log does not take reports of this start of the store any more: it begins again. That is normal once, \
-                     if it was taken off the list while it was away. If that happens again and again, two nodes have copies of one folder, and cannot reach each other at port 6006"
+                     if it was taken off the list while it was away. If that happens again and again, two nodes have copies of one \
+                     folder, and cannot reach each other at port 6006"
                 ),
             };
         }
