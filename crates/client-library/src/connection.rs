@@ -62,7 +62,7 @@ pub struct ConnectError {
     pub timed_out: bool,
 }
 
-/// What is needed to open a connection that is not shared.
+/// The credentials and the deadline for a task that opens a connection by itself.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) credentials: Credentials,

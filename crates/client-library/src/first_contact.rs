@@ -102,7 +102,7 @@ impl Client {
             return Ok(Some(resolved));
         }
         // Waits at most a quarter of the time for a first answer, so that the request itself has time left. Nodes that may be far
-        // away get up to half: otherwise they would take the request, and never be compared.
+        // away get up to half: otherwise the request could reach one of them before their cluster ids are compared.
         let wait = match shared.connections.deadline() {
             CONNECT_DEADLINE => FIRST_ANSWER.min(left / 4),
             far => (self.options.credentials.time_limit(far) + far).min(left / 2),

@@ -362,7 +362,7 @@ impl Replication {
                 if next_check == deadline {
                     break;
                 }
-                // A slow disk is worth the wait. A store that answers no question is not: the client's next attempt avoids it.
+                // Keep waiting for slow stores, but not for silent ones: the client tries again, and then other stores are chosen.
                 let may_answer = |store: &&u64| self.node.state_of(**store) != StoreState::Silent;
                 if holders.len() + awaited.iter().filter(may_answer).count() < self.needed {
                     reasons.push("the other nodes seem to hang or to be off".to_owned());

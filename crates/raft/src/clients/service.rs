@@ -439,7 +439,7 @@ impl ClientService {
         }
     }
 
-    /// Refuses an entry or query that is empty or larger than `MaxEntryBytes`. `noun` and `verb` name it, and what is done with it.
+    /// Refuses an entry or query that is empty or larger than `MaxEntryBytes`. `noun` and `verb` are words for the error message.
     fn check_size(&self, bytes: usize, noun: &str, verb: &str) -> Result<(), Status> {
         let limit = self.shared.config.max_entry_bytes;
         if bytes == 0 {

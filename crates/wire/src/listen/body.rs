@@ -25,8 +25,8 @@ const AWAITED_BYTES: usize = 24 << 10;
 /// A shorter part of a message is copied, so that it does not keep the whole receive buffer in memory.
 const COPIED_BYTES: usize = 1 << 10;
 
-/// Shorter parts of other bodies are joined until they have this size. Otherwise each would keep a whole receive buffer in memory, and
-/// a body that comes in small packets would need many times its size.
+/// In a body that is no gRPC, shorter parts are joined until they have this size. Otherwise each would keep a whole receive buffer in
+/// memory, and a body that comes in small packets would need many times its size.
 const JOINED_BYTES: usize = 8 << 10;
 
 /// An answer is sent in pieces of this size, so that it is known how much the caller has read.
@@ -331,9 +331,9 @@ where
                 self.deadline = None;
                 self.call.connection.note_use();
             }
-            // Both move to `self.complete` what the handler can have, and keep the rest.
+            // Each branch moves to `self.complete` the bytes that are ready for the handler, and buffers the rest.
             if self.is_unbuffered {
-                // A whole piece goes on at once: the handler may send it to another node, which has the same timeout.
+                // Pass each `BODY_PIECE` on at once: the handler may forward it to another node, which has the same timeout.
                 let must_flush = is_whole_piece || self.inner.is_end_stream();
                 self.join_short_parts(data, must_flush);
             } else if let Err(refused) = self.split_messages(data) {

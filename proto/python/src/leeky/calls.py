@@ -184,6 +184,7 @@ class Calls:
 
     def __init__(self, seconds: float, now: Callable[[], float], connect_seconds: float = CONNECT_SECONDS) -> None:
         self._seconds, self._now, self._connect_seconds = seconds, now, connect_seconds
+        #: The factor for the time to connect, and until when it holds.
         self._factor_until = 1, 0.0
         self._cluster = b""
         self._is_compared = False
@@ -322,7 +323,7 @@ class Calls:
             if has_timed_out and not any(failure.kind or failure.was_sent for failure in heard.values()):
                 factor = min(self._connect_factor() * 2, CONNECT_FACTOR_MAX)
                 self._factor_until = factor, self._now() + CONNECT_FACTOR_SECONDS
-                # Otherwise nodes that are far away would take the request without this check.
+                # Compare again with more time. Otherwise a distant node of another cluster could get the request.
                 if not self._is_compared and not doubt:
                     yield from self._compare_clusters(deadline)
             wait = max(wait, pause * random.uniform(0.5, 1.0))
