@@ -13,6 +13,7 @@ mod forms;
 mod headers;
 mod lists;
 mod presigned;
+mod replication;
 mod request;
 mod service;
 mod settings;
