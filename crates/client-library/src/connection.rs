@@ -44,7 +44,7 @@ const KEEP_ALIVE_DEADLINE: Duration = Duration::from_millis(800);
 
 /// How many bytes of a large entry may wait in the system before a ping. On a slow link they must leave well within
 /// [`KEEP_ALIVE_DEADLINE`].
-const UNSENT_BYTES: u32 = 16 << 10;
+const BYTES_BEFORE_PING_MAX: u32 = 16 << 10;
 
 /// The largest number of connections that are kept.
 const CONNECTIONS_MAX: usize = 256;
@@ -266,7 +266,7 @@ pub async fn open_channel(
             let too_late = |_| io::Error::new(io::ErrorKind::TimedOut, timed_out(deadline).reason);
             let stream = tcp.map_err(too_late)??;
             stream.set_nodelay(true)?;
-            wire::listen::limit_unsent_bytes(&stream, UNSENT_BYTES);
+            wire::listen::limit_unsent_bytes(&stream, BYTES_BEFORE_PING_MAX);
             credentials.start_tls(address, stream).await
         })
     };

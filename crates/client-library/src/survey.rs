@@ -1,18 +1,21 @@
-//! Asks every node about itself, and joins the answers.
+//! Asks every node about itself.
+
+mod summary;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use wire::raft::{ErrorKind, NodeReference, NodeStatus, StatusReply};
-use wire::tls::SPEAKS_PLAIN_TEXT;
 
+use self::summary::summary;
+pub use self::summary::{NodeRow, Survey};
 use crate::around::{ROUNDS_MAX, ask_around};
 use crate::basics::{hex, printable, until};
 use crate::client::Client;
@@ -23,22 +26,10 @@ use crate::failure::{CallFailure, answer_or_failure};
 use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
 use crate::names::{address_of, display_name, is_called};
 use crate::retry::{PAUSE_MIN, Round, back_off};
-use crate::verdict::{
-    CONTACT_NOW_MS, ClusterHealth, Seen, State, Trouble, best_view, is_in_doubt, judge,
-    lagging_voters, leads, nodes_in,
-};
-
-/// How long to wait until all nodes support keys that expire. A new leader waits for about so long for members that are away.
-const EXPIRY_PATIENCE: Duration = Duration::from_secs(12);
+use crate::verdict::{best_view, is_in_doubt, lagging_voters, leads, nodes_in};
 
 /// How long to wait before asking again who leads.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
-
-/// How long to wait before new nodes are asked again whether they vote.
-const VOTE_PAUSE: Duration = Duration::from_millis(500);
-
-/// How long to try to ask the leader whether new voters have caught up: longer than an election takes.
-const LEADER_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long to wait before the leader is asked again whether it has heard a node.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -46,91 +37,6 @@ const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 /// A voter that lacks entries, and stores none of them for so long, counts as one that stores nothing. The slowest disks that
 /// are of any use take less for a write.
 const STORING_PATIENCE: Duration = Duration::from_secs(1);
-
-/// One row of the status table. It shows the node's own answer, if it answered.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct NodeRow {
-    /// The node's name; empty when no node knows it.
-    pub node: String,
-    /// The node's id in hexadecimal; empty when no node knows it.
-    pub node_id: String,
-    /// The address at which the node was asked.
-    pub address: String,
-    /// Whether the node answered. Otherwise the fields below come from other nodes, or are zero.
-    pub answered: bool,
-    /// Follower, candidate or leader; or what a node without a cluster waits for.
-    pub role: String,
-    /// Its current term.
-    pub term: u64,
-    /// The name of the leader that the node follows; empty: none.
-    pub leader: String,
-    /// The last index of the node's log; if the node did not answer, the last index that the leader knows of.
-    pub last: u64,
-    /// Its commit index.
-    pub commit: u64,
-    /// The index up to which its state machine has applied.
-    pub applied: u64,
-    /// The size of the node's log on disk.
-    pub log_bytes: u64,
-    /// MaxLogBytes of the node; 0: unknown.
-    pub max_log_bytes: u64,
-    /// Voter, learner or none, according to the leader.
-    pub standing: String,
-    /// The node's health in the member map, and why the node did not answer.
-    pub health: String,
-}
-
-/// Everything that a survey found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Survey {
-    /// The cluster's id in hexadecimal; empty: no node has a cluster yet.
-    pub cluster_id: String,
-    /// The name of the leader with the highest term; empty: none.
-    pub leader: String,
-    /// The log format that a program must be able to read. Above 1, programs that read only older formats cannot be
-    /// used again.
-    pub log_format: u32,
-    /// The version of the state machine that is in force; 0: only older nodes answered.
-    pub machine_version: u32,
-    /// The leader's term.
-    pub term: u64,
-    /// How long the leader has led.
-    pub leader_for_ms: u64,
-    /// If the cluster began by a recovery and a node that did it answered: what was recovered. Otherwise empty.
-    pub recovered: String,
-    /// Whoever reaches a node that answered may do everything.
-    pub is_open: bool,
-    /// One row per node, by address.
-    pub nodes: Vec<NodeRow>,
-    /// Problems that a person should look at, each with the node that reports it.
-    pub alarms: Vec<String>,
-    /// The state of the cluster, in a word and a few numbers.
-    pub verdict: ClusterHealth,
-}
-
-impl Survey {
-    /// What a survey finds if only this node answers.
-    pub fn of_one(answer: StatusReply) -> Survey {
-        let address = answer.node.as_ref().map(|node| printable(&node.address));
-        let mut survey = Survey::of_all(vec![answer]);
-        // It may not know its own address yet.
-        for row in survey.nodes.iter_mut().filter(|row| row.answered) {
-            row.address = address.clone().unwrap_or_default();
-        }
-        survey
-    }
-
-    /// What a survey finds if these nodes answer, each at the address that it names as its own.
-    pub fn of_all(answers: Vec<StatusReply>) -> Survey {
-        let nowhere = SocketAddr::from(([0; 4], 0));
-        let address = |answer: &StatusReply| answer.node.as_ref().and_then(address_of);
-        let with_address = |answer| (address(&answer).unwrap_or(nowhere), answer);
-        summary(&Answers {
-            answers: answers.into_iter().map(with_address).collect(),
-            ..Answers::default()
-        })
-    }
-}
 
 /// All answers, before they become rows.
 #[derive(Default)]
@@ -185,35 +91,6 @@ impl Client {
                 )));
             }
             sleep(RECHECK_PAUSE).await;
-        }
-    }
-
-    /// Waits until the key-value store of this cluster supports keys that expire (SETEX, TTL, locks). They need version 2 of the
-    /// store. The cluster activates a version only when a majority of the voters, and every member that has answered lately, can
-    /// run it (rule: version in force). A new cluster needs a moment for that. During a rolling upgrade it normally happens after
-    /// the last node is upgraded.
-    ///
-    /// # Errors
-    /// [`ClientError::Rejected`] when version 2 is not active in time; the errors of [`Client::status`].
-    #[doc(hidden)]
-    pub async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
-        let deadline = self.deadline();
-        let give_up_at = deadline.min(Instant::now() + EXPIRY_PATIENCE);
-        loop {
-            let found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
-            // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value
-            // store, the cluster has another state machine, so there is nothing to wait for.
-            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(has_old_store) {
-                return Ok(());
-            }
-            if Instant::now() + LEADER_PAUSE >= give_up_at {
-                return Err(ClientError::Rejected(
-                    "Keys that end are not in force yet: a node has an older key-value store, or none that runs. Nothing was \
-                     written: upgrade the programs of all nodes, and try again some seconds later"
-                        .to_owned(),
-                ));
-            }
-            sleep(LEADER_PAUSE).await;
         }
     }
 
@@ -332,105 +209,6 @@ impl Client {
             }
         }
         Ok(resolved.addresses)
-    }
-
-    /// Waits until the node at every endpoint serves requests, is a voter, and has caught up with the leader. The goal for
-    /// catching up is the leader's commit index when it is first asked. A new node serves as a learner before it votes, and adds
-    /// no fault tolerance until then.
-    ///
-    /// Only the leader knows who has caught up. If it gives this client no answer for some seconds while the endpoints serve, that
-    /// check is left out: the client may have no route to the leader, or no credential for it.
-    ///
-    /// # Errors
-    /// [`ClientError::NotServing`] when one does not vote within the timeout, [`ClientError::NoNodeAnswered`] when none answers.
-    pub async fn wait_for_votes(&mut self) -> Result<(), ClientError> {
-        self.wait_for_standing(&["voter"]).await
-    }
-
-    /// Like [`Client::wait_for_votes`], but an endpoint may also be a *spare*: a learner that has caught up, while the cluster has at
-    /// least three voters, and all of them answer the leader and have caught up. Only the leader can confirm that.
-    ///
-    /// # Errors
-    /// As [`Client::wait_for_votes`].
-    pub async fn wait_for_votes_or_spares(&mut self) -> Result<(), ClientError> {
-        self.wait_for_standing(&["voter", "learner"]).await
-    }
-
-    /// Waits until every endpoint serves, has one of the `wanted` standings, and has caught up.
-    async fn wait_for_standing(&mut self, wanted: &[&str]) -> Result<(), ClientError> {
-        let (begun, deadline) = (Instant::now(), self.deadline());
-        // These keep their values from poll to poll. The first lag check that reaches the leader sets `goal_index`.
-        let (mut goal_index, mut lag_sentence, mut why_waiting) = (None, None, None);
-        // Since when all endpoints have served and voted.
-        let mut voting_since = Instant::now();
-        let patience = LEADER_PATIENCE.min(self.options.timeout / 4);
-        loop {
-            // 1: asks only the endpoints for their status. `error` is returned if there is no time for another poll.
-            let error = match self.survey(1, deadline).await {
-                Ok(found) => {
-                    // First condition: every endpoint serves and votes. Only then the second one is checked: none of them lags.
-                    why_waiting = found.without_standing(wanted);
-                    if why_waiting.is_none() {
-                        let lag_check =
-                            self.lagging_node(&found, &mut goal_index, begun.elapsed(), deadline);
-                        // If the leader does not answer now, what it said before still counts.
-                        lag_sentence = lag_check.await.unwrap_or(lag_sentence);
-                        why_waiting.clone_from(&lag_sentence);
-                        let needs_leader = found.has_spare() || voting_since.elapsed() < patience;
-                        if goal_index.is_none() && needs_leader {
-                            why_waiting =
-                                Some("the leader has not said who has caught up".to_owned());
-                        }
-                    } else {
-                        voting_since = Instant::now();
-                    }
-                    match &why_waiting {
-                        Some(sentence) => ClientError::NotServing(sentence.clone()),
-                        None => return Ok(()),
-                    }
-                }
-                // This poll may have failed only because the time is up. Then the reason from the previous poll is the better
-                // error.
-                Err(error) => {
-                    voting_since = Instant::now();
-                    why_waiting.take().map_or(error, ClientError::NotServing)
-                }
-            };
-            if Instant::now() + VOTE_PAUSE >= deadline {
-                return Err(error);
-            }
-            sleep(VOTE_PAUSE).await;
-        }
-    }
-
-    /// Asks the leader whether one of the nodes in `endpoints` has not stored the log up to the index `goal_index`, as happens with
-    /// a full disk. The first call sets `goal_index` to the leader's commit index, so that the goal does not move. If one of them is a
-    /// spare, all voters are checked too: the leader must have heard each just now, and within the time that this client has `waited`.
-    ///
-    /// Returns `Some(Some(sentence))` about the first such node, `Some(None)` if there is none, and `None` if no leader answered.
-    async fn lagging_node(
-        &mut self,
-        endpoints: &Answers,
-        goal_index: &mut Option<u64>,
-        waited: Duration,
-        deadline: Instant,
-    ) -> Option<Option<String>> {
-        // The leader may be none of the endpoints, so all known nodes are asked for their status.
-        let found = self.survey(ROUNDS_MAX, deadline).await.ok()?;
-        let (_, leader) = found.leader()?;
-        let goal_index = *goal_index.get_or_insert(leader.commit_index);
-        let leader_id = leader.node.as_ref().map(|node| &node.node_id);
-        let lagging = endpoints.answers.iter().find_map(|(address, answer)| {
-            let node = answer.node.as_ref()?;
-            // The leader's match index for this node. The leader itself never counts as lagging.
-            let stored = status_in(Some(leader), &node.node_id)?.match_index;
-            let lags = leader_id != Some(&node.node_id) && stored < goal_index;
-            let name = display_name(node);
-            lags.then(|| format!("{name} at {address} has stored {stored} of {goal_index} entries"))
-        });
-        let recently = waited.min(Duration::from_millis(CONTACT_NOW_MS));
-        let missing = missing_voter(leader, goal_index, recently);
-        Some(lagging.or(missing.filter(|_| endpoints.has_spare())))
     }
 
     /// A survey that prepares a request. While no node answers, it tries again for as long as the request itself would.
@@ -603,27 +381,6 @@ impl Answers {
         known
     }
 
-    /// Whether one of the endpoints, which all serve, has no vote.
-    fn has_spare(&self) -> bool {
-        self.without_standing(&["voter"]).is_some()
-    }
-
-    /// Which endpoint gave no answer, does not serve, or has none of the `wanted` standings.
-    fn without_standing(&self, wanted: &[&str]) -> Option<String> {
-        let unanswered = self.unanswered.keys();
-        let unanswered = unanswered.map(|address| format!("{address} does not answer"));
-        let unresolved = self.unresolved.iter();
-        let unresolved = unresolved.map(|endpoint| format!("there is no node at {endpoint}"));
-        let answers = self.answers.iter().filter_map(|(address, answer)| {
-            let node = answer.node.as_ref()?;
-            let own = status_in(Some(answer), &node.node_id);
-            let is_wanted = own.is_some_and(|it| wanted.contains(&&*it.standing));
-            let is_done = is_wanted && !answer.joint && answer.not_serving.is_empty();
-            (!is_done).then(|| format!("{} at {address} does not vote yet", display_name(node)))
-        });
-        unanswered.chain(unresolved).chain(answers).next()
-    }
-
     /// The names of the nodes that are alive by gossip, and have neither answered nor refused this client.
     fn silent_but_alive(&self) -> Vec<String> {
         let is_silent = |address| match self.unanswered.get(&address) {
@@ -651,25 +408,6 @@ impl Answers {
             .filter(|(_, failure)| refuses(failure));
         refused.map(|(address, _)| *address).collect()
     }
-}
-
-/// Why the voters in the status of the `leader` may not survive a further loss: they are too few, or one has not stored `goal_index`,
-/// or was not heard within the time `recently`.
-fn missing_voter(leader: &StatusReply, goal_index: u64, recently: Duration) -> Option<String> {
-    let mut voters = leader.nodes.iter().filter(|it| it.standing == "voter");
-    if leader.joint || voters.clone().count() < 3 {
-        return Some("the voters are changing, or are fewer than three".to_owned());
-    }
-    let leader_id = leader.node.as_ref().map(|node| &node.node_id);
-    voters.find_map(|it| {
-        let node = it
-            .node
-            .as_ref()
-            .filter(|node| Some(&node.node_id) != leader_id)?;
-        let is_heard = !it.is_unheard && Duration::from_millis(it.contact_ms_ago) < recently;
-        let is_missing = !is_heard || it.match_index < goal_index;
-        is_missing.then(|| format!("the voter {} is silent, or behind", display_name(node)))
-    })
 }
 
 /// The status of nodes, each with the address at which it has answered.
@@ -717,98 +455,6 @@ fn leader_of(found: &Answers) -> Option<&NodeReference> {
     Some(named.max_by_key(|(term, _)| *term)?.1)
 }
 
-/// Whether this node has a key-value store that refuses keys that expire. They came with its version 2.
-fn has_old_store(status: &StatusReply) -> bool {
-    status.state_machine.starts_with("key-value ") && status.machine_version < 2
-}
-
-/// Combines the answers of all nodes into what `raft-client status` shows: facts about the cluster, a row for each node, the
-/// health of the cluster, and the alarms. Where the nodes disagree, one answer is believed, the `view`: the leader's if possible.
-fn summary(found: &Answers) -> Survey {
-    let answers: Vec<&StatusReply> = found.all().collect();
-    let view = best_view(found.all());
-    // What this client has observed itself: addresses that refused the connection, and voters that append no entries.
-    let seen_by_client = Seen {
-        refused: found.refused(),
-        idle: found.idle.clone(),
-    };
-    let mut verdict = judge(&answers, &seen_by_client);
-    // A new node that waits for its certificate cannot answer over TLS, and no other node knows of it yet.
-    let known: BTreeSet<_> = nodes_in(answers.iter().copied())
-        .filter_map(address_of)
-        .collect();
-    for (address, failure) in &found.unanswered {
-        if !known.contains(address) && failure.reason().contains(SPEAKS_PLAIN_TEXT) {
-            verdict.state = verdict.state.max(State::Look);
-            verdict.troubles.push(Trouble {
-                what: format!("the node at {address} has no certificate"),
-                advice: "read its log. If it is new, it needs a valid LEEKY_JOIN_TOKEN".to_owned(),
-            });
-        }
-    }
-    let in_cluster = found.all().find(|it| !it.cluster_id.is_empty());
-    // If the cluster was created by a disaster recovery, a node has a note about that.
-    let recovered = found.all().find(|it| !it.recovered.is_empty());
-    let formats = found.all().map(|answer| answer.log_format);
-    let versions = found.all().map(|answer| answer.machine_version);
-    Survey {
-        cluster_id: in_cluster.map_or(String::new(), |it| hex(&it.cluster_id)),
-        leader: name_of(leader_of(found)),
-        // A lagging node may still report an older format or version, so take the highest. Old daemons send 0 for format 1.
-        log_format: formats.max().unwrap_or_default().max(1),
-        machine_version: versions.max().unwrap_or_default(),
-        term: view.map_or(0, |view| view.term),
-        leader_for_ms: view.map_or(0, |view| view.leader_for_ms),
-        recovered: recovered.map_or(String::new(), |it| printable(&it.recovered)),
-        // A node accepts anybody, without authentication.
-        is_open: found.all().any(|answer| answer.is_open),
-        nodes: rows(found, view),
-        alarms: alarms(found, &verdict),
-        verdict,
-    }
-}
-
-/// Builds the rows of the table of `raft-client status`, sorted by address. `found` has the status answers of the nodes, and the
-/// failures of the addresses that did not answer. `view` is the answer that is trusted for facts about other nodes, usually the
-/// leader's.
-fn rows(found: &Answers, view: Option<&StatusReply>) -> Vec<NodeRow> {
-    let mut rows: BTreeMap<Bytes, NodeRow> = BTreeMap::new();
-    // The nodes that have answered.
-    for (address, answer) in &found.answers {
-        let Some(node) = &answer.node else { continue };
-        rows.insert(node.node_id.clone(), own_row(*address, node, answer, view));
-    }
-    // The nodes that only others have named.
-    for (node_id, node) in found.known_nodes() {
-        rows.entry(node_id)
-            .or_insert_with(|| absent_row(&node, view, found));
-    }
-    let mut rows: Vec<NodeRow> = rows.into_values().collect();
-    // The addresses that gave no answer, and at which no node is known.
-    let shown: BTreeSet<String> = rows.iter().map(|row| row.address.clone()).collect();
-    for (address, failure) in &found.unanswered {
-        if !shown.contains(&address.to_string()) {
-            rows.push(NodeRow {
-                address: address.to_string(),
-                health: failure.reason(),
-                ..NodeRow::default()
-            });
-        }
-    }
-    rows.sort_by_key(|row| (row.address.parse::<SocketAddr>().ok(), row.node.clone()));
-    rows
-}
-
-/// The endpoints at which there is no node, and all troubles of the verdict, each once.
-fn alarms(found: &Answers, verdict: &ClusterHealth) -> Vec<String> {
-    let unresolved = found.unresolved.iter();
-    let unresolved = unresolved.map(|endpoint| format!("no node at {endpoint}"));
-    let troubles = verdict.troubles.iter().map(ToString::to_string);
-    let mut seen = BTreeSet::new();
-    let all = unresolved.chain(troubles);
-    all.filter(|alarm| seen.insert(alarm.clone())).collect()
-}
-
 /// What an answer says of this node.
 fn status_in<'a>(view: Option<&'a StatusReply>, node_id: &Bytes) -> Option<&'a NodeStatus> {
     let mut nodes = view.into_iter().flat_map(|view| &view.nodes);
@@ -816,144 +462,9 @@ fn status_in<'a>(view: Option<&'a StatusReply>, node_id: &Bytes) -> Option<&'a N
     nodes.find(|status| status.node.as_ref().is_some_and(is_it))
 }
 
-/// Builds the row of `raft-client status` for a node that gave this `answer` at `address`. The node's membership (`standing`:
-/// voter or learner) and its gossip health come from `view`, which is usually the leader's answer. If `view` does not know the
-/// node, they come from the node's own answer, like all other fields.
-fn own_row(
-    address: SocketAddr,
-    node: &NodeReference,
-    answer: &StatusReply,
-    view: Option<&StatusReply>,
-) -> NodeRow {
-    let status = status_in(view, &node.node_id).filter(|status| !status.standing.is_empty());
-    let status = status.or_else(|| status_in(Some(answer), &node.node_id));
-    let health = status.map_or("", |status| &status.health);
-    // A node without a cluster has no role. It says instead what it waits for.
-    let role = match answer.founding.as_str() {
-        "" => answer.role.as_str(),
-        founding => founding,
-    };
-    NodeRow {
-        node: printable(&node.name),
-        node_id: hex(&node.node_id),
-        // A node may not know its own address yet.
-        address: match node.address.as_str() {
-            "" => address.to_string(),
-            own => printable(own),
-        },
-        answered: true,
-        role: printable(role),
-        term: answer.term,
-        leader: name_of(answer.leader.as_ref()),
-        last: answer.last_index,
-        commit: answer.commit_index,
-        applied: answer.applied_index,
-        log_bytes: answer.log_bytes,
-        max_log_bytes: answer.max_log_bytes,
-        standing: status.map_or(String::new(), |status| printable(&status.standing)),
-        // The node has answered, so it is alive even if gossip says nothing about it.
-        health: printable(if health.is_empty() { "alive" } else { health }),
-    }
-}
-
-fn name_of(node: Option<&NodeReference>) -> String {
-    node.map_or(String::new(), |node| printable(&node.name))
-}
-
-/// Builds the row of `raft-client status` for a node that other nodes know, but that did not answer. The row says why there was
-/// no answer, and what `view` knows about the node. `view` is the most trusted status answer, usually the leader's.
-fn absent_row(node: &NodeReference, view: Option<&StatusReply>, found: &Answers) -> NodeRow {
-    let address = address_of(node);
-    let failure = address.and_then(|address| found.unanswered.get(&address));
-    let mut answering_addresses = found.answers.iter().map(|(address, _)| Some(*address));
-    let reason = match failure {
-        // A table only has room for the first sentence.
-        Some(failure) => failure.reason().split(". ").take(1).collect(),
-        None if answering_addresses.any(|other| other == address) => {
-            "another node is at its address".to_owned()
-        }
-        // Nobody has asked it.
-        None => String::new(),
-    };
-    let mut row = NodeRow {
-        node: printable(&node.name),
-        node_id: hex(&node.node_id),
-        address: printable(&node.address),
-        health: reason,
-        ..NodeRow::default()
-    };
-    let Some((view, status)) = view.zip(status_in(view, &node.node_id)) else {
-        return row;
-    };
-    // The health column shows the gossip health, and then the reason why the node did not answer.
-    let health = [printable(&status.health), row.health];
-    let health = health.into_iter().filter(|part| !part.is_empty());
-    row.health = health.collect::<Vec<_>>().join(", ");
-    // `standing` is voter, learner or none. The match index stands in for the node's last log index.
-    (row.standing, row.last) = (printable(&status.standing), status.match_index);
-    // A node that denied access, for example because this client has no certificate, does run. So its role and indexes are
-    // estimated from `view`.
-    if failure.is_some_and(CallFailure::is_denial) {
-        estimate_role_and_indexes(&mut row, node, view, status);
-    }
-    row
-}
-
-/// Fills in the `row` of a running `node` that gave no status, from the answer `view` of another node. `status` is what `view` says
-/// about the node.
-fn estimate_role_and_indexes(
-    row: &mut NodeRow,
-    node: &NodeReference,
-    view: &StatusReply,
-    status: &NodeStatus,
-) {
-    let leader = view.leader.as_ref();
-    row.role = match leader {
-        Some(leader) if leader.node_id == node.node_id => "leader".to_owned(),
-        Some(_) => "follower".to_owned(),
-        None => "unknown".to_owned(),
-    };
-    (row.term, row.leader) = (view.term, name_of(leader));
-    row.commit = status.match_index.min(view.commit_index);
-    row.applied = status.applied_index;
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_endpoint_that_waits_for_its_certificate_is_a_reason_to_look() {
-        let at = |host| SocketAddr::from(([10, 0, 0, host], 6004));
-        let node = Some(NodeReference {
-            node_id: vec![1; 16].into(),
-            name: "n1".to_owned(),
-            address: at(1).to_string(),
-        });
-        let answer = StatusReply {
-            cluster_id: vec![9; 16].into(),
-            node: node.clone(),
-            leader: node.clone(),
-            nodes: vec![NodeStatus {
-                node,
-                standing: "voter".to_owned(),
-                ..NodeStatus::default()
-            }],
-            ..StatusReply::default()
-        };
-        for (reason, state) in [
-            (SPEAKS_PLAIN_TEXT, State::Look),
-            ("no credential", State::Ok),
-        ] {
-            let failure = CallFailure::of_kind(ErrorKind::Denied, reason.to_owned());
-            let found = Answers {
-                answers: vec![(at(1), answer.clone())],
-                unanswered: [(at(2), failure)].into(),
-                ..Answers::default()
-            };
-            assert_eq!(summary(&found).verdict.state, state, "{reason}");
-        }
-    }
 
     #[test]
     fn a_node_that_answers_at_the_address_of_a_dead_one_is_not_silent() {
