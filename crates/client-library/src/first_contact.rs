@@ -16,13 +16,10 @@ use wire::raft::{StatusReply, StatusRequest};
 
 use crate::basics::{hex, until};
 use crate::client::Client;
-use crate::connection::{CONNECT_DEADLINE, Connector, connect, service, timed_out};
+use crate::connection::{Connector, connect, service, timed_out};
 use crate::endpoints::{Resolved, resolve};
 use crate::error::ClientError;
 use crate::failure::{CallFailure, answer_or_failure};
-
-/// How long the first answer may take. Without any answer nothing is compared, and the call itself reports why.
-const FIRST_ANSWER: Duration = Duration::from_millis(500);
 
 /// How long to wait for the other endpoints after the first answer. Only an endpoint that is silent costs this time;
 /// one that refuses the connection has answered.
@@ -101,13 +98,9 @@ impl Client {
             }
             return Ok(Some(resolved));
         }
-        // Waits at most a quarter of the time for a first answer, so that the request itself has time left. Nodes that may be far
-        // away get up to half: otherwise the request could reach one of them before their cluster ids are compared.
-        let wait = match shared.connections.deadline() {
-            CONNECT_DEADLINE => FIRST_ANSWER.min(left / 4),
-            far => (self.options.credentials.time_limit(far) + far).min(left / 2),
-        };
-        let wait_until = Instant::now() + wait;
+        // Nodes may be far away, so the first answer may take half of the time. The rest is for the request itself, which reports why
+        // if nobody answers.
+        let wait_until = Instant::now() + left / 2;
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.

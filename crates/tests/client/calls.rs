@@ -602,6 +602,19 @@ async fn endpoints_of_two_clusters_are_refused_at_first_contact() {
         .unwrap();
 }
 
+#[tokio::test]
+async fn endpoints_that_are_far_away_are_compared_before_a_write() {
+    let (ours, other) = (Fake::start().await, Fake::start().await);
+    for (node, cluster) in [(&ours, fake::CLUSTER), (&other, OTHER_CLUSTER)] {
+        node.node.status.lock().unwrap().cluster_id = Bytes::copy_from_slice(&cluster);
+        let delays = [Duration::from_millis(600); 4];
+        node.node.status_delays.lock().unwrap().extend(delays);
+    }
+    let end = client(&[&ours, &other], 5000).put_entry(ENTRY).await;
+    assert!(matches!(end, Err(ClientError::OtherCluster(_))), "{end:?}");
+    assert!(ours.entries().is_empty() && other.entries().is_empty());
+}
+
 /// The leader has heard a node just before that node was killed. An answer that is long on its way does not make that
 /// contact one from after the refusal.
 #[tokio::test]

@@ -173,11 +173,12 @@ def test_a_connection_gets_more_time_while_no_node_accepts_one():
     assert cluster.asked[8].connect_factor == 1
 
 
-def test_clusters_that_are_far_away_are_compared_before_anything_is_written():
+@pytest.mark.parametrize("round_trip", [0.2, 0.4])
+def test_clusters_that_are_far_away_are_compared_before_anything_is_written(round_trip):
     def from_far_away(step):
-        if isinstance(step, calls.AskAll) and step.requests[0].seconds < 1.6:
+        if isinstance(step, calls.AskAll) and step.requests[0].seconds < 4 * round_trip:
             return [Failure("timed out")] * 3
-        if isinstance(step, calls.Ask) and step.connect_factor == 1:
+        if isinstance(step, calls.Ask) and step.connect_factor * calls.CONNECT_SECONDS < round_trip:
             cluster.now += 0.4
             return Failure("timed out")
         return carry_out(step)
@@ -308,6 +309,12 @@ def test_definite_answers():
     cluster = Cluster(kind=REJECTED)
     with pytest.raises(Refused, match="answer"):
         cluster.run(cluster.calls.query(b"x"))
+
+
+def test_an_error_of_the_first_put_has_no_other_error_before_it():
+    with pytest.raises(NotWritten) as raised:
+        Cluster(refusal("TOO_LARGE")).put()
+    assert raised.value.__context__ is None
 
 
 def test_the_leader_is_asked_when_a_node_names_it():

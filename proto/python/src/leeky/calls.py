@@ -199,9 +199,11 @@ class Calls:
         """Append an entry, and return its result. However often it is sent, it is applied once."""
         deadline = self._now() + self._seconds
         while True:
-            try:
+            session = None
+            # Another thread may take the last one at any moment.
+            with suppress(IndexError):
                 session = self._sessions.pop()
-            except IndexError:
+            if session is None:
                 opened = yield from self._perform("RegisterSession", {}, deadline)
                 session = _Session(opened.session, self._now())
             if self._now() - session.used_at > SESSION_IDLE_SECONDS_MAX:
@@ -356,12 +358,15 @@ class Calls:
         self._addresses = yield self._resolve(deadline)
         if len(self._addresses) > 1:
             request = wire.message("raft.v1.StatusRequest")()
-            factor, seconds = self._connect_factor(), self._connect_seconds
-            if factor > 1:
-                # A new connection and its first answer take up to four round trips.
-                seconds = min(4 * seconds * factor, max(deadline - self._now(), 0) / 2)
-            asks = [Ask(address, "Status", request, seconds, factor) for address in self._addresses]
-            replies = yield AskAll(asks)
+            factor = self._connect_factor()
+            # The first try is short, so that a dead node costs little. If no node answers it, they may all be far
+            # away: a new connection and its first answer take up to four round trips.
+            for wanted in (self._connect_seconds, 4 * self._connect_seconds * factor):
+                seconds = min(wanted, max(deadline - self._now(), 0) / 2)
+                asks = [Ask(address, "Status", request, seconds, factor) for address in self._addresses]
+                replies = yield AskAll(asks)
+                if not all(isinstance(reply, Failure) for reply in replies):
+                    break
             clusters: dict[bytes, str] = {}
             for address, reply in zip(self._addresses, replies):
                 if not isinstance(reply, Failure) and reply.cluster_id and not reply.takes_no_part:
