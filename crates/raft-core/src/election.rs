@@ -518,8 +518,12 @@ impl Raft {
         let lost = !configuration.is_quorum(|voter| votes.get(&voter) != Some(&false));
         let term = self.term() + Term::from(pre_vote);
         if won && pre_vote {
-            // Postpone a hinted retry, so that it does not interrupt the real election.
-            self.repeat_hinted_election_in(HINTED_PATIENCE);
+            // Postpone a hinted retry, so that it does not interrupt the real election. Voters that are far away need more time,
+            // so add the time that has passed since the loss of the leader.
+            let taken = self
+                .now
+                .since(self.succession.last_loss.unwrap_or(self.now));
+            self.repeat_hinted_election_in(HINTED_PATIENCE + taken);
             self.campaign(hinted, token);
         } else if won {
             self.become_leader();
@@ -625,6 +629,9 @@ impl Raft {
             && !test_injects_bug!(UpToDateIgnored)
         {
             Some("its log is behind")
+        } else if request.pre_vote && request.last == self.log.last() && self.campaigns_before(from)
+        {
+            Some("it is not its turn")
         } else if test_injects_bug!(OwnConfigurationDecides)
             && !self.configuration().1.is_voter(from)
         {
@@ -634,6 +641,18 @@ impl Raft {
         } else {
             None
         }
+    }
+
+    /// Whether this node is in a hinted election, and comes before `other` in the order of succession. If the two are far apart, the
+    /// turn of `other` comes before it has heard of this election. If both won their pre-votes, they would split the vote.
+    fn campaigns_before(&self, other: NodeId) -> bool {
+        let (Role::PreCandidate(campaign) | Role::Candidate(campaign)) = &self.role else {
+            return false;
+        };
+        // `other` may have refused this node because it still heard the leader. Then this attempt will probably fail.
+        let may_win = campaign.hinted && campaign.votes.get(&other) != Some(&false);
+        let mut order = self.succession.order.iter();
+        may_win && order.find(|it| [self.id, other].contains(it)) == Some(&self.id)
     }
 
     /// Sends the answer to a request for a vote or a pre-vote. It is granted unless `refusal` gives a reason. Granting a real

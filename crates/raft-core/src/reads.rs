@@ -18,7 +18,8 @@ use crate::raft::{Raft, Role};
 /// How many reads may wait on one node. The next one is refused with OVERLOADED.
 pub const MAX_WAITING_READS: usize = 65_536;
 
-/// After this time without an answer a follower asks its leader again, with a new number.
+/// After this time without an answer a follower repeats its question. It keeps the number, because the answer of a leader that is far
+/// away may still be on its way.
 const ASK_PATIENCE: Duration = Duration::from_millis(200);
 
 /// Who waits for a read: a client of this node, or a follower with the number of its question.
@@ -55,6 +56,11 @@ impl Reads {
 
     fn len(&self) -> usize {
         self.waiting.len() + self.under_way.len()
+    }
+
+    fn contains(&self, reader: Reader) -> bool {
+        let mut all = self.waiting.iter().chain(&self.under_way);
+        all.any(|read| read.reader == reader)
     }
 
     fn next_deadline(&self) -> Time {
@@ -143,6 +149,7 @@ pub(crate) struct FollowerReads {
 struct Ask {
     number: u64,
     leader: NodeId,
+    /// When it was last sent.
     sent: Time,
 }
 
@@ -205,10 +212,12 @@ impl Raft {
             return self.send(from, Message::ReadIndexReply { term, ask, index });
         }
         let deadline = self.now + self.options.elect_timeout_max;
+        let reader = Reader::Follower(from, ask);
+        // A follower that is far away repeats its question before the answer can arrive.
         if let Some(leading) = self.leading_mut()
             && leading.reads.reads.len() < MAX_WAITING_READS
+            && !leading.reads.reads.contains(reader)
         {
-            let reader = Reader::Follower(from, ask);
             leading.reads.reads.push(reader, deadline);
             self.start_read_round();
         }
@@ -360,16 +369,23 @@ impl Raft {
         self.ask_for_reads();
     }
 
-    /// Gives up a question if the leader has changed or has not answered. Its reads wait for the next question.
+    /// Repeats a question that has no answer. Gives it up if all its reads have expired, or if the leader has changed: then its reads
+    /// wait for the next question.
     pub(crate) fn run_follower_reads(&mut self) {
-        let (now, leader) = (self.now, self.leader());
-        let is_void =
-            |ask: &mut Ask| leader != Some(ask.leader) || now.since(ask.sent) >= ASK_PATIENCE;
+        let (now, leader, term) = (self.now, self.leader(), self.term());
         let FollowerReads { reads, asked, .. } = &mut self.follower_reads;
+        let expired = reads.take_expired(now);
+        let is_void = |ask: &mut Ask| leader != Some(ask.leader) || reads.under_way.is_empty();
         if asked.take_if(is_void).is_some() {
             reads.waiting.append(&mut reads.under_way);
         }
-        let expired = reads.take_expired(now);
+        if let Some(asked) = asked
+            && now.since(asked.sent) >= ASK_PATIENCE
+        {
+            asked.sent = now;
+            let (leader, ask) = (asked.leader, asked.number);
+            self.send(leader, Message::ReadIndex { term, ask });
+        }
         self.fail_reads(expired, &Refusal::Deadline);
         self.ask_for_reads();
     }

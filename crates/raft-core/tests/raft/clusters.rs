@@ -103,6 +103,69 @@ fn succession_does_not_split_the_vote() {
     );
 }
 
+/// A cluster that has had a leader for a while, and whose messages need `round_trip_ms` there and back.
+fn far_apart(seed: u64, nodes: u64, round_trip_ms: u64) -> World {
+    let mut world = World::cluster(seed, nodes);
+    world.delay_us = (round_trip_ms * 500, 2000);
+    world.run_for(SECOND * 4);
+    world
+}
+
+/// Rule: order of succession. The next follower's turn comes before it has heard from the first one.
+#[test]
+fn far_successors_do_not_split_the_vote() {
+    for (nodes, round_trip_ms) in [3, 5]
+        .into_iter()
+        .flat_map(|nodes| [50, 80, 160, 280].map(|ms| (nodes, ms)))
+    {
+        for seed in 0..20 {
+            let mut world = far_apart(seed, nodes, round_trip_ms);
+            let (old, killed_at) = (world.leader().unwrap(), world.now);
+            world.kill(old);
+            world.run_until(SECOND * 20, |w| w.leader().is_some_and(|l| l != old));
+            // Half a round trip for the end of the stream, one for the pre-vote, and one for the vote.
+            let (took, limit) = (
+                world.now - killed_at,
+                milliseconds(round_trip_ms * 5 / 2 + 60),
+            );
+            assert!(
+                took < limit,
+                "{nodes} nodes, {round_trip_ms} ms, seed {seed}: {took:?}"
+            );
+        }
+    }
+}
+
+/// Rule: order of succession. The first successor was refused, because the second one still heard the leader. It must not refuse that
+/// one in return.
+#[test]
+fn a_successor_that_notices_the_loss_late_is_not_kept_waiting() {
+    for (seed, late) in (0..20).flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        let mut world = World::cluster(seed, 3);
+        world.run_for(SECOND * 4);
+        let old = world.leader().unwrap();
+        let late = world.others(old)[late];
+        world.cut.insert((old, late));
+        world.kill(old);
+        world.run_for(milliseconds(15));
+        world.input(late, raft_core::Input::StreamEnded { peer: old });
+        let is_led = world.run_until(milliseconds(70), |w| w.leader().is_some());
+        assert!(is_led, "seed {seed}");
+    }
+}
+
+/// Rule: confirmed reads. The follower asks again before the first answer can arrive.
+#[test]
+fn a_follower_reads_though_its_leader_is_far_away() {
+    for nodes in [3, 5] {
+        let mut world = far_apart(1, nodes, 400);
+        let follower = world.others(world.leader().unwrap())[0];
+        let read = world.read(follower, SECOND * 5);
+        world.run_for(SECOND);
+        assert!(world.answers.reads.contains_key(&read), "{nodes} nodes");
+    }
+}
+
 /// Rules: lost leader; leader still heard. A stream that ends says nothing while the leader lives.
 #[test]
 fn a_flapping_link_deposes_nobody() {

@@ -488,7 +488,8 @@ impl World {
         let others: Vec<NodeId> = self.nodes.keys().copied().filter(|o| *o != id).collect();
         for at in others {
             if !self.cut.contains(&(id, at)) {
-                let when = self.now + Duration::from_micros(200 + self.dice.below(800));
+                let on_its_way = self.delay_us.0 + self.delay_us.1;
+                let when = self.now + Duration::from_micros(on_its_way + self.dice.below(800));
                 self.schedule(when, What::Ended { at, peer: id });
             }
         }

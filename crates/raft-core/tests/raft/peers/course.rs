@@ -614,7 +614,9 @@ fn snapshots_while(fault: &Fault, unreliable_too: bool) {
                 Fault::Killed => world.start(victim),
             }
             world.write("all three again");
-            assert!(world.run_until(SECOND * 10, World::agree), "seed {seed}");
+            // Each lost question to a follower doubles the pause before the next one: five in a row cost 23 s.
+            let patience = SECOND * if unreliable_too { 60 } else { 10 };
+            assert!(world.run_until(patience, World::agree), "seed {seed}");
         }
         installed += world.installed;
         agrees_in_the_end(&mut world, seed);

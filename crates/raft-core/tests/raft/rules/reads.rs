@@ -201,8 +201,8 @@ fn asks(effects: &[Effect]) -> Vec<u64> {
         .collect()
 }
 
-/// Rule: confirmed reads. A follower's read joins no ask that has left already; a retry has a new name, and an
-/// answer to the old one is void; no name comes back after a restart.
+/// Rule: confirmed reads. A follower's read joins no ask that has left already; a retry has the same number, and a
+/// second answer to it is void; no number comes back after a restart.
 #[test]
 fn asks_are_never_reused() {
     let mut one = One::new(1, &[1, 2, 3], &[1]);
@@ -222,20 +222,49 @@ fn asks_are_never_reused() {
     assert_eq!((read_ready(&effects), ready), (Some((5, 1)), 1));
     let second = asks(&effects);
     let retried = asks(&one.wait(milliseconds(250)));
-    assert_eq!(retried.len(), 1, "no answer: it asks again");
-    assert_eq!(
-        read_ready(&one.hear(2, reply(second[0]))),
-        None,
-        "an answer to what was given up"
-    );
+    assert_eq!(retried, second, "no answer: it asks again");
+    assert_eq!(asks(&read(&mut one, 8)), []);
+    let effects = one.hear(2, reply(second[0]));
+    assert_eq!(read_ready(&effects), Some((6, 1)));
+    let third = asks(&effects);
+    let again = one.hear(2, reply(second[0]));
+    assert_eq!(read_ready(&again), None, "it may be older than read 8");
     let mut one = one.crash();
     one.hear(2, heartbeat(1, 0, &[]));
     let reborn = asks(&read(&mut one, 7));
-    let all: BTreeSet<_> = [first, second, retried, reborn]
+    let all: BTreeSet<_> = [first, second, third, reborn]
         .concat()
         .into_iter()
         .collect();
     assert_eq!(all.len(), 4);
+}
+
+/// Rule: confirmed reads. Otherwise the follower's next question would wait for a round that serves nobody.
+#[test]
+fn a_repeated_question_needs_no_second_round() {
+    let mut one = One::leader(1, &[1, 2, 3, 4, 5], &[1]);
+    let term = one.raft.term();
+    let round = round_of(&one.hear(2, Message::ReadIndex { term, ask: 70 }));
+    one.hear(2, Message::ReadIndex { term, ask: 70 });
+    one.hear(3, heartbeat_reply(term, round));
+    let effects = one.hear(4, heartbeat_reply(term, round));
+    let is_answer = |it: &Message| matches!(it, Message::ReadIndexReply { ask: 70, .. });
+    assert!(sent(&effects).iter().any(|(_, it)| is_answer(it)));
+    assert!(round_of(&effects) <= round, "{effects:?}");
+}
+
+/// Rule: confirmed reads. A question is not repeated when nobody waits for its answer.
+#[test]
+fn an_ask_ends_with_its_reads() {
+    let mut one = One::new(1, &[1, 2, 3], &[1]);
+    one.hear(2, heartbeat(1, 0, &[]));
+    let deadline = one.now + milliseconds(100);
+    let first = one.settle(Input::ReadIndex {
+        request: 5,
+        deadline,
+    });
+    assert_eq!(asks(&first).len(), 1);
+    assert_eq!(asks(&one.wait(milliseconds(500))), []);
 }
 
 /// Rule: confirmed reads. An ask dies with its leader and its term.
