@@ -120,6 +120,49 @@ fn a_token_that_has_ended_in_an_idle_cluster_does_not_come_back() {
     assert!(ended(&cluster).is_some());
 }
 
+/// Rule: old nodes after a recovery. Without a certificate, the new cluster could not tell old nodes that it exists.
+#[test]
+fn a_node_that_has_never_voted_needs_the_authority_for_a_recovery() {
+    let mut cluster = begun(2, &[]);
+    cluster.eventually("node 2 has the log", SOON, |cluster| {
+        let (leader, learner) = (cluster.status(1)?, cluster.status(2)?);
+        (learner.commit_index > 0 && learner.commit_index == leader.last_index).then_some(())
+    });
+    cluster.kill(1);
+    let (data, endpoint) = (cluster.data(2), cluster.address(2).to_string());
+    let recover = |cluster: &Cluster, words: &[&str]| {
+        let global = [
+            "--endpoints",
+            &endpoint,
+            "--timeout",
+            "20s",
+            "recover",
+            "--yes",
+        ];
+        let output = run(cluster, &[&global, words].concat());
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+    let running = recover(&cluster, &[]);
+    cluster.kill(2);
+    let stopped = recover(&cluster, &["--data", data.to_str().unwrap()]);
+    for (has_begun, said) in [running, stopped] {
+        assert!(
+            !has_begun && said.contains("authority.pem is missing, so this node cannot"),
+            "{said}"
+        );
+    }
+    std::fs::copy(
+        cluster.data(1).join(AUTHORITY_FILE),
+        data.join(AUTHORITY_FILE),
+    )
+    .unwrap();
+    let (has_begun, said) = recover(&cluster, &["--data", data.to_str().unwrap()]);
+    assert!(has_begun, "{said}");
+}
+
 #[test]
 fn new_nodes_join_with_a_token() {
     let mut cluster = begun(3, &[]);

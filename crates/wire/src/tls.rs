@@ -81,6 +81,23 @@ pub fn heard_plain_text(data: &Path) -> bool {
     std::fs::read(data.join(SECURED_FILE)).is_ok_and(|text| text == UNTIL_CLOSED.as_bytes())
 }
 
+/// Checks that the node with this data directory can sign its own certificate, as the first node of a recovered cluster must. Otherwise
+/// it would be silent until old nodes return and sign one, and then both clusters would take writes.
+///
+/// # Errors
+/// The node is of a secure cluster, and cannot read its [`AUTHORITY_FILE`]. The sentence says what to do.
+pub fn check_may_begin_cluster(data: &Path) -> Result<(), String> {
+    match Authority::read(data) {
+        Ok(_) => Ok(()),
+        Err(TlsError::OfVoters { path } | TlsError::Missing { path, .. }) => Err(format!(
+            "{path} is missing, so this node cannot begin a cluster. Copy it from a node that has voted, or from your backup, and \
+             recover again. If it is lost, make a new one in an empty directory (raft-client secure init --data DIR), copy \
+             DIR/{AUTHORITY_FILE} to the same place on all nodes, and restart them. Then all clients need new credentials"
+        )),
+        Err(error) => Err(format!("this node cannot begin a cluster: {error}")),
+    }
+}
+
 /// Every node has this name in its certificate, for callers to whom it does not matter which node answers.
 pub const ANY_NODE: &str = "node.leeky.internal";
 

@@ -13,23 +13,23 @@ use crate::ClientError;
 /// The last resort when most machines are lost for good: begins a new cluster with the remaining nodes
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A cluster serves as long as a majority of its voters lives. If the others are gone for good, with their
-disks, `recover` begins a new cluster with the log of one that is left: that of the only endpoint, or the
-best log of several endpoints. It asks every node that can be reached what it has, and refuses if a
+A cluster serves as long as a majority of its voters lives. If the others are gone for good, with their \
+disks, `recover` begins a new cluster with the log of one that is left: that of the only endpoint, or the \
+best log of several endpoints. It asks every node that can be reached what it has, and refuses if a \
 majority is among them, for then the cluster helps itself, or if another node has a better log.
 
-What only the missing nodes had is lost. It is for you to say that they are switched off: one that still
-runs, and that nobody here can reach, would go on as the old cluster. All sessions expire. The new cluster
-has another cluster_id, and its indices begin far above all old ones. The other nodes join it with empty
+What only the missing nodes had is lost. It is for you to say that they are switched off: one that still \
+runs, and that nobody here can reach, would go on as the old cluster. All sessions expire. The new cluster \
+has another cluster_id, and its indices begin far above all old ones. The other nodes join it with empty \
 data directories. Whenever you empty a data directory, keep the folder `files` of the file store.
 
-If no raft runs any more that has the data, name the data directory of a node that is stopped: --data. It
-may also be one whose node has given up its id; its log is then in a folder raft-retired-... The nodes at
-the endpoints, and those that the directory knows, are asked as well. The new cluster begins when the node
+If no raft runs any more that has the data, name the data directory of a node that is stopped: --data. It \
+may also be one whose node has given up its id; its log is then in a folder raft-retired-... The nodes at \
+the endpoints, and those that the directory knows, are asked as well. The new cluster begins when the node \
 of that directory is started.
 
-Every node that can be reached takes part in nothing but this one recovery from then on. Until the new
-cluster begins, --withdraw takes that back; with --yes also if the node that was to begin it is not seen.
+Every node that can be reached takes part in nothing but this one recovery from then on. Until the new \
+cluster begins, --withdraw takes that back; with --yes also if the node that was to begin it is not seen. \
 It reaches only the nodes that run. A recovery with --data cannot be withdrawn from that directory.
 
 Examples:
@@ -86,6 +86,10 @@ impl Recover {
         // The table comes before the safety check, so that the operator also sees it if the recovery is refused.
         print_to_stderr(&survivors.table());
         survivors.check()?;
+        // A node that runs checks this itself.
+        if let Some(data) = &self.data {
+            wire::tls::check_may_begin_cluster(data).map_err(ClientError::NoRecovery)?;
+        }
         print_to_stderr(&survivors.loss());
         if !self.yes {
             confirm()?;
