@@ -28,6 +28,10 @@ use crate::names::{address_of, display_name, is_called};
 use crate::retry::{PAUSE_MIN, Round, back_off};
 use crate::verdict::{best_view, is_in_doubt, lagging_voters, leads, nodes_in};
 
+/// A node has at least so long to accept the connection of a survey. A request needs only the nearest node, but a survey needs all, and
+/// the nodes of a cluster give each other the same time.
+const FAR_NODE_DEADLINE: Duration = Duration::from_millis(500);
+
 /// How long to wait before asking again who leads.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
 
@@ -288,10 +292,11 @@ impl Client {
 
 /// Asks one node for its status, on a connection of its own.
 async fn status_of(
-    connector: Connector,
+    mut connector: Connector,
     address: SocketAddr,
     deadline: Instant,
 ) -> Result<StatusReply, CallFailure> {
+    connector.deadline = connector.deadline.max(FAR_NODE_DEADLINE);
     Ok(ask_for_status(connector, address, deadline).await?.1)
 }
 

@@ -33,11 +33,18 @@ pub const SMALL_QUEUE: usize = 256;
 /// Messages that a bulk stream takes beyond `MaxInflightBatches`.
 pub const BULK_QUEUE_MARGIN: usize = 64;
 
-/// A TCP connection to another daemon must be open within this time.
+/// One round trip to another daemon may take so long. A question on a new connection has this time to connect, and again for the answer.
+/// So a node that is far away can answer, and a machine that has vanished costs this time only once.
+pub const ROUND_TRIP_DEADLINE: Duration = Duration::from_millis(500);
+
+/// The handshake of TLS may always take this long. It takes two round trips, because the other daemon confirms that it accepts this one.
+pub const TLS_DEADLINE: Duration = ROUND_TRIP_DEADLINE.saturating_mul(2);
+
+/// A TCP connection to another daemon must be open within this time, if it is for more than a short question.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The connection for a stream to another daemon must be ready within this time. The other machine accepts a TCP connection at once,
-/// but the handshake of TLS waits for its daemon. If the daemon is busy, a new attempt would only add to its work.
+/// The handshake of TLS for a stream to another daemon may take so long. The other machine accepts a TCP connection at once,
+/// but the handshake waits for its daemon. If the daemon is busy, a new attempt would only add to its work.
 pub const STREAM_DEADLINE: Duration = Duration::from_secs(5);
 
 /// If a node may be at several addresses, the next one is tried when the previous one has not answered for so long.
@@ -47,8 +54,8 @@ pub const NEXT_ADDRESS: Duration = Duration::from_millis(100);
 pub const REFUSALS_LOGGED: Duration = Duration::from_secs(10);
 
 /// The Hello of a stream must arrive within this time, and the named node must confirm it within the same time again
-/// (rule: asked back).
-pub const HELLO_DEADLINE: Duration = Duration::from_secs(2);
+/// (rule: asked back). With TLS that takes four round trips.
+pub const HELLO_DEADLINE: Duration = ROUND_TRIP_DEADLINE.saturating_mul(4);
 
 /// Questions whether a node has opened a stream that are under way at the same time: so many to each voter, and so many
 /// to all other nodes together (rule: asked back).
@@ -66,16 +73,12 @@ pub const BRIEF_ALARM: Duration = Duration::from_secs(10);
 
 // ---- the search for nodes and clusters ----
 
-/// A node that is asked what is on its disk must answer within this time.
-pub const DISCOVER_DEADLINE: Duration = Duration::from_millis(500);
+/// The name of an introducer must resolve within this time.
+pub const LOOKUP_DEADLINE: Duration = Duration::from_millis(500);
 
-/// In a secure cluster, [`DISCOVER_DEADLINE`], [`CONFIRM_DEADLINE`] and [`SUCCESSOR_DEADLINE`] are so many times as long. Each question
-/// opens a connection, and with TLS it needs three round trips. Otherwise a node that is 200 ms away would never be taken in.
-pub const SECURE_DEADLINE_FACTOR: u32 = 3;
-
-/// To answer that question, a node asks its leader whether a majority follows it, for this time at most. This is less
-/// than [`DISCOVER_DEADLINE`], so that the rest of the answer arrives in any case.
-pub const CONFIRM_DEADLINE: Duration = Duration::from_millis(250);
+/// A node has so long to find out whether a majority follows its leader. That takes a round trip to the leader, and one from there to
+/// the other voters. Under load, the question first waits as long again for the one before it.
+pub const CONFIRM_DEADLINE: Duration = ROUND_TRIP_DEADLINE.saturating_mul(4);
 
 /// The pause between two rounds of these questions, while a node has no cluster.
 pub const DISCOVER_INTERVAL: Duration = Duration::from_millis(250);
@@ -262,11 +265,7 @@ pub const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
 /// A node asks the others so much later about what it has applied itself, because they may be a little behind.
 pub const COMPARE_DELAY: Duration = Duration::from_millis(200);
 
-/// A node that does not answer within this time is left out of the comparison.
-pub const COMPARE_DEADLINE: Duration = Duration::from_millis(500);
-
-/// Before a skip, which cannot be taken back, a silent member is asked so often whether it has run the entry. Each time it has
-/// [`COMPARE_DEADLINE`].
+/// Before a skip, which cannot be taken back, a silent member is asked so often whether it has run the entry.
 pub const SKIP_QUESTIONS: usize = 4;
 
 /// The search for the first entry that differs may take so long. Without a result, the alarm names only the entry up to which
@@ -335,10 +334,6 @@ pub const MAX_SAVE_WAIT: Duration = Duration::from_secs(3600);
 pub const SAVE_CONFIRM: Duration = Duration::from_secs(1);
 
 // ---- recovery ----
-
-/// Before its first vote, a node asks for so long whether another cluster has taken the place of its own (rule: old
-/// nodes after a recovery). Nodes that run answer at once, so the full time passes only if a machine has vanished.
-pub const SUCCESSOR_DEADLINE: Duration = Duration::from_millis(300);
 
 /// The pause after an attempt to write down the state that a new cluster begins with.
 pub const RECOVERY_PAUSE: Duration = Duration::from_secs(2);

@@ -21,7 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 use config::Config;
 use prost::Message as _;
@@ -41,7 +40,7 @@ use wire::tls::newcomers::Secrets;
 use wire::tls::{Identity, SECURED_FILE, Speaker, TlsError, heard_plain_text};
 
 use crate::convert;
-use crate::limits::{BRIEF_ALARM, COMPARED_INDICES, MAX_PEERS, SECURE_DEADLINE_FACTOR};
+use crate::limits::{BRIEF_ALARM, COMPARED_INDICES, MAX_PEERS};
 use crate::locked;
 use crate::shared::addresses::AddressBook;
 use crate::shared::committed::Committed;
@@ -382,14 +381,6 @@ impl DaemonState {
     /// The certificate of this node. `None`: the cluster is not secure, or this node has none yet.
     pub fn identity(&self) -> Option<&Arc<Identity>> {
         self.identity.get()
-    }
-
-    /// The deadline for a question to another node, if `without_tls` is the one in an open cluster.
-    pub fn deadline_for(&self, without_tls: Duration) -> Duration {
-        match self.identity() {
-            Some(_) => without_tls * SECURE_DEADLINE_FACTOR,
-            None => without_tls,
-        }
     }
 
     /// This node has its first certificate, in an open cluster that becomes a secure one. From now on it speaks TLS to all that can,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raft_core::{Index, NodeId, RoleName};
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Response, Status};
 use wire::calls::Calls;
 use wire::causes::never_connected;
@@ -336,11 +336,7 @@ impl Forwarder {
     async fn connect(&self, node: NodeId, deadline: Instant) -> Result<Calls, String> {
         let late = || "no connection in time".to_owned();
         let cell = self.cell_of(node);
-        let open = async {
-            let opened = timeout(CONNECT_DEADLINE, self.open(node)).await;
-            opened.unwrap_or_else(|_| Err(late()))
-        };
-        let opened = timeout_at(deadline, cell.get_or_init(|| open)).await;
+        let opened = timeout_at(deadline, cell.get_or_init(|| self.open(node))).await;
         let opened = opened.map_err(|_| late())?.clone();
         if opened.is_err() {
             self.forget(node, Result::is_err);

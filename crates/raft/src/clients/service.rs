@@ -25,10 +25,10 @@ use crate::clients::{credentials, gossip_key, securing, tokens};
 use crate::cluster::membership::MemberView;
 use crate::cluster::recovery;
 use crate::limits::{
-    FORWARD_RETRY, LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT, SAVE_CONFIRM,
-    TRANSFER_DEADLINE,
+    CONFIRM_DEADLINE, FORWARD_RETRY, LAST_ANSWERS, LEAVE_WAIT, MAX_CLIENT_WAIT, MAX_SAVE_WAIT,
+    SAVE_CONFIRM, TRANSFER_DEADLINE,
 };
-use crate::reports::readiness::{Facts, READY_DEADLINE};
+use crate::reports::readiness::Facts;
 use crate::reports::status;
 use crate::say;
 use crate::shared::inbox::{Ask, kind_of};
@@ -357,7 +357,7 @@ impl ClientService {
     /// The check behind `/readyz`: says why this node serves no requests, or `None` if it does. It looks at this node's own state, has a
     /// read confirmed by a majority, and on a follower also asks the leader whether it serves.
     pub async fn not_ready(&self) -> Option<String> {
-        let deadline = Instant::now() + READY_DEADLINE;
+        let deadline = Instant::now() + CONFIRM_DEADLINE;
         let inspection = self.shared.inspect_core().await;
         if let Some(reason) = Facts::gather(&self.shared, inspection.as_ref()).why_not() {
             return Some(reason);
@@ -372,7 +372,8 @@ impl ClientService {
         if leader == self.shared.id {
             return None;
         }
-        // Writes also need the leader's state machine, so ask for the leader's status.
+        // Writes also need the leader's state machine, so ask for the leader's status. That may need a new connection.
+        let deadline = Instant::now() + CONFIRM_DEADLINE;
         let ask = || {
             self.forwarder.call(leader, deadline, IfBroken::Harmless, {
                 |mut client, _| async move { client.status(pb::StatusRequest {}).await }

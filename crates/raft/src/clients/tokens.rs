@@ -175,7 +175,9 @@ fn spend(
     names_of_users: impl Fn(&JoinToken) -> String,
 ) -> Result<(), String> {
     let Some(token) = tokens.iter_mut().find(|token| token.secret_hash == hash) else {
-        return Err(format!("the join token was revoked. {MAKE_ONE}"));
+        return Err(format!(
+            "the join token was revoked, or this cluster has never had it. {MAKE_ONE}"
+        ));
     };
     let node = wire::id_bytes(node.0);
     if token.used_by.contains(&node) {

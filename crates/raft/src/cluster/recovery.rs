@@ -17,7 +17,7 @@
 //! ## Old nodes that return
 //!
 //! A node that starts asks the members of its last configuration, and the introducers, whether another cluster took the
-//! place of its own. It waits up to [`SUCCESSOR_DEADLINE`] for the answers before it votes, and keeps them on its disk.
+//! place of its own. Before it votes, it waits for the answers ([`ROUND_TRIP_DEADLINE`]), and keeps them on its disk.
 //! If the new cluster is silent for longer, old nodes may elect a leader. Then both clusters run, and an alarm in both
 //! asks a person to choose. Another cluster's word must not stop a majority that follows a leader. To exclude this case,
 //! every cold start with a missing node would have to keep the clients waiting for that node.
@@ -39,8 +39,8 @@ use wire::raft::{self as pb, ErrorKind, RecoverStep};
 
 use crate::convert;
 use crate::limits::{
-    DISCOVER_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, SAVE_CONFIRM,
-    SUCCESSOR_DEADLINE,
+    CONFIRM_DEADLINE, DISCOVER_INTERVAL, MAX_DISCOVERED, RECOVERY_PAUSE, ROUND_TRIP_DEADLINE,
+    SAVE_CONFIRM,
 };
 use crate::locked;
 use crate::node::directory;
@@ -175,10 +175,7 @@ async fn others_are_led(shared: &DaemonState) -> bool {
 async fn find_successor(shared: &DaemonState) -> Option<(SocketAddr, DiskReport)> {
     shared.cluster_id()?;
     // A machine may have a new address under its old name.
-    let named = async {
-        let named = timeout(SUCCESSOR_DEADLINE, introducers(shared)).await;
-        successors_at(shared, named.unwrap_or_default()).await
-    };
+    let named = async { successors_at(shared, introducers(shared).await).await };
     // All members are asked, because any single learner may be the only node of the new cluster.
     let (known, named) = tokio::join!(successors_at(shared, addresses(shared)), named);
     let all = known.into_iter().chain(named);
@@ -190,8 +187,7 @@ async fn successors_at(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Vec<(SocketAddr, DiskReport)> {
     let asked = addresses.into_iter().map(|address| async move {
-        let deadline = shared.deadline_for(SUCCESSOR_DEADLINE);
-        let disk = timeout(deadline, known_at(shared, address)).await.ok()??;
+        let disk = known_at(shared, address).await?;
         replaced_by(shared, &disk).map(|_| (address, disk))
     });
     let answers = futures_util::future::join_all(asked).await;
@@ -332,6 +328,7 @@ async fn execute_step(
             refuse_if_led(shared).await?;
             if asked.source == shared.id {
                 refuse_without_snapshots(shared)?;
+                refuse_without_authority(shared)?;
             }
             store(shared, Some(asked)).await?;
             let told = shared.tell_core(Input::StandAside(true)).await;
@@ -390,7 +387,9 @@ async fn begin(
         );
         return Err((ErrorKind::StateMachineDown, sentence));
     }
-    // `Begun` cannot be undone, so first check that the state machine can write a snapshot. `beyond_log` is not 0 if its state is
+    // `Begun` cannot be undone, and the promise may have been made by an earlier version.
+    refuse_without_authority(shared)?;
+    // For the same reason, check that the state machine can write a snapshot. `beyond_log` is not 0 if its state is
     // ahead of this node's log. Then it answers no requests, and the check must be skipped.
     if shared.machine.borrow().beyond_log.index == 0 {
         let deadline = Instant::now() + SAVE_CONFIRM;
@@ -417,7 +416,7 @@ fn recovery_in(node: NodeId, request: &pb::RecoverRequest) -> Result<Recovery, w
 
 /// If a majority follows a leader there is nothing to recover, even if `raft-client` cannot reach that majority.
 async fn refuse_if_led(shared: &DaemonState) -> Result<(), CallError> {
-    if shared.is_led(SAVE_CONFIRM).await {
+    if shared.is_led(CONFIRM_DEADLINE).await {
         let sentence =
             "this node follows a leader, and a majority does: there is nothing to recover";
         return Err((ErrorKind::NoRecovery, sentence.to_owned()));
@@ -434,6 +433,11 @@ fn refuse_without_snapshots(shared: &DaemonState) -> Result<(), CallError> {
         return Err((ErrorKind::Unsupported, sentence.to_owned()));
     }
     Ok(())
+}
+
+fn refuse_without_authority(shared: &DaemonState) -> Result<(), CallError> {
+    let checked = wire::tls::check_may_begin_cluster(&shared.config.data_dir);
+    checked.map_err(|sentence| (ErrorKind::NoRecovery, sentence))
 }
 
 /// A recovery replaces a cluster that has lost its majority by a new one (`successor`), which starts on the node `source`. This node
@@ -479,18 +483,16 @@ async fn refuse_if_successor_may_exist(
 /// The step `Look` changes nothing there. `None`: no answer in time, or the node at that address now has another id or cluster.
 async fn ask_about_recovery(shared: &DaemonState, node: NodeId) -> Option<pb::RecoverReply> {
     let addresses = shared.addresses.all_of(node);
-    let deadline = shared.deadline_for(DISCOVER_DEADLINE);
-    let asked = async {
-        let connecting = shared.connect(Some(node), &addresses, deadline);
-        let channel = connecting.await.ok()?;
-        let look = pb::RecoverRequest {
-            step: RecoverStep::Look.into(),
-            ..pb::RecoverRequest::default()
-        };
-        let reply = RaftClient::new(channel).recover(look).await;
-        Some(reply.ok()?.into_inner())
+    let channel = shared
+        .connect(Some(node), &addresses, ROUND_TRIP_DEADLINE)
+        .await;
+    let mut client = RaftClient::new(channel.ok()?);
+    let look = pb::RecoverRequest {
+        step: RecoverStep::Look.into(),
+        ..pb::RecoverRequest::default()
     };
-    let reply = timeout(deadline, asked).await.ok()??;
+    let reply = timeout(ROUND_TRIP_DEADLINE, client.recover(look)).await;
+    let reply = reply.ok()?.ok()?.into_inner();
     let is_itself = reply.node.as_ref()?.node_id == wire::id_bytes(node.0);
     (is_itself && reply.cluster_id == shared.cluster_bytes()).then_some(reply)
 }

@@ -445,7 +445,7 @@ fn peer_client(channel: Channel) -> PeerClient<Channel> {
 /// receipts that it once got from the other, so that the other can notice that it has lost data (rule: receipts).
 ///
 /// `word` is an authentication token that arrived in the name of `peer`, or 0. The reply says whether the token is really the peer's
-/// (rule: asked back).
+/// (rule: asked back). The connection has `deadline`, and so has the answer.
 pub async fn exchange_receipts(
     shared: &DaemonState,
     peer: NodeId,
@@ -460,7 +460,12 @@ pub async fn exchange_receipts(
         told: convert::receipts(shared.receipts.of(peer)),
         ..pb::DiscoverRequest::default()
     };
-    let reply = net::reply(client.discover(request).await)?;
+    let reply = net::reply_within(
+        deadline,
+        client.discover(request),
+        "it does not answer in time",
+    )
+    .await?;
     // Ends this daemon if its disk now holds less than it once told the peer.
     shared.check_receipts(reply.told.as_ref());
     Ok(reply)
@@ -480,15 +485,13 @@ mod tests {
     use super::*;
     use crate::shared::addresses::{Address, AddressBook};
 
-    /// In a secure cluster, a node that has taken over the address of another one gets nothing that is meant for that one.
-    #[tokio::test]
-    async fn only_the_node_that_is_meant_is_spoken_to() {
-        let data = tempfile::tempdir().unwrap();
-        let file = data.path().join(AUTHORITY_FILE);
+    /// Node 1 of a secure cluster, which has the addresses of nodes 1 and 2. It begins to answer there after `delay`.
+    async fn secure_node(data: &Path, delay: Duration) -> DaemonState {
+        let file = data.join(AUTHORITY_FILE);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(file, Authority::make().unwrap()).unwrap();
         let config = Config {
-            data_dir: data.path().to_owned(),
+            data_dir: data.to_owned(),
             ..Config::default()
         };
         let addresses = AddressBook::open(Path::new("none")).never_saved();
@@ -499,14 +502,33 @@ mod tests {
             name: String::new(),
         };
         let port = shared.ports.rpc.clone();
-        wire::task::spawn(port.serve(listener, axum::Router::new(), std::future::pending()));
-        // Node 1 answers at the addresses of both.
+        wire::task::spawn(async move {
+            tokio::time::sleep(delay).await;
+            port.serve(listener, axum::Router::new(), std::future::pending())
+                .await
+        });
         for node in [1, 2] {
             let members = Configuration::default();
             shared
                 .addresses
                 .learn(NodeId(node), address.clone(), &members);
         }
+        shared
+    }
+
+    /// Otherwise a node that is far away could never be asked: its handshake takes longer than the TCP connection.
+    #[tokio::test]
+    async fn the_handshake_of_tls_has_a_deadline_of_its_own() {
+        let (data, deadline) = (tempfile::tempdir().unwrap(), Duration::from_millis(100));
+        let shared = secure_node(data.path(), deadline * 2).await;
+        connect(&shared, NodeId(1), deadline).await.unwrap();
+    }
+
+    /// In a secure cluster, a node that has taken over the address of another one gets nothing that is meant for that one.
+    #[tokio::test]
+    async fn only_the_node_that_is_meant_is_spoken_to() {
+        let data = tempfile::tempdir().unwrap();
+        let shared = secure_node(data.path(), Duration::ZERO).await;
         let deadline = Duration::from_secs(20);
         connect(&shared, NodeId(1), deadline).await.unwrap();
         let refused = connect(&shared, NodeId(2), deadline).await.unwrap_err();

@@ -7,7 +7,7 @@ use raft_core::{Boot, Input, NodeId, Term};
 use tokio::time::timeout;
 use wire::raft::ProbeRequest;
 
-use crate::limits::{DISCOVER_DEADLINE, PROBE_DEADLINE, SECURE_PROBE_DEADLINE};
+use crate::limits::{PROBE_DEADLINE, ROUND_TRIP_DEADLINE, SECURE_PROBE_DEADLINE};
 use crate::net;
 use crate::node::links::{connect, exchange_receipts};
 use crate::say;
@@ -61,11 +61,9 @@ pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
         // The same RPC can also verify an authentication token ("word"). 0: there is none to verify.
         let (addresses, no_word) = (shared.addresses.all_of(peer), 0);
         // Calls `Discover`. Receipts are a node's signed statements about its disk, which peers keep as proof.
-        let deadline = shared.deadline_for(DISCOVER_DEADLINE);
-        let asked = exchange_receipts(&shared, peer, &addresses, no_word, deadline);
-        match timeout(deadline, asked).await {
+        match exchange_receipts(&shared, peer, &addresses, no_word, ROUND_TRIP_DEADLINE).await {
             // Another node may have taken over the address, so check who has answered.
-            Ok(Ok(reply)) if reply.node_id == wire::id_bytes(peer.0) => {
+            Ok(reply) if reply.node_id == wire::id_bytes(peer.0) => {
                 shared.keep_receipts(peer, reply.receipts.as_ref());
                 // The core takes reports about a peer's disk in the form of a Hello.
                 let hello = Input::Hello {
@@ -77,8 +75,12 @@ pub fn challenge(shared: Arc<DaemonState>, peer: NodeId, number: u64) {
                 };
                 shared.send_to_core(hello).await;
             }
-            Ok(Err(reason)) => say!(debug, "CONNERROR", "challenge to {peer}: {reason}"),
-            _ => say!(debug, "CONNERROR", "challenge to {peer}: no answer"),
+            Ok(_) => say!(
+                debug,
+                "CONNERROR",
+                "challenge to {peer}: another node has answered"
+            ),
+            Err(reason) => say!(debug, "CONNERROR", "challenge to {peer}: {reason}"),
         }
     });
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use wire::raft::{DiscoverReply, DiscoverRequest};
 
 use crate::convert;
-use crate::limits::{DISCOVER_DEADLINE, MAX_DISCOVERED};
+use crate::limits::{CONFIRM_DEADLINE, LOOKUP_DEADLINE, MAX_DISCOVERED, ROUND_TRIP_DEADLINE};
 use crate::node::links::connect_to;
 use crate::shared::DaemonState;
 
@@ -77,24 +77,26 @@ async fn ask(
     addresses: &[SocketAddr],
     confirm_leader: bool,
 ) -> Option<DiskReport> {
-    let deadline = shared.deadline_for(DISCOVER_DEADLINE);
-    let asked = async {
-        let connected = connect_to(shared, node, addresses, deadline).await;
-        let request = DiscoverRequest {
-            from: wire::id_bytes(shared.id.0),
-            is_led: confirm_leader,
-            ..DiscoverRequest::default()
-        };
-        let reply = connected.ok()?.discover(request).await;
-        // Raises an alarm if the other node wants a certificate, and this one has none.
-        shared.note_denial(addresses, reply.as_ref().err());
-        let reply = reply.ok()?.into_inner();
-        // `told` has this node's own earlier, signed statements about its disk. If the disk holds less now, the daemon ends. So a node
-        // can notice lost data before its first vote.
-        shared.check_receipts(reply.told.as_ref());
-        report_of(&reply)
+    let mut client = connect_to(shared, node, addresses, ROUND_TRIP_DEADLINE)
+        .await
+        .ok()?;
+    let request = DiscoverRequest {
+        from: wire::id_bytes(shared.id.0),
+        is_led: confirm_leader,
+        ..DiscoverRequest::default()
     };
-    timeout(deadline, asked).await.ok()?
+    let deadline = match confirm_leader {
+        true => ROUND_TRIP_DEADLINE + CONFIRM_DEADLINE,
+        false => ROUND_TRIP_DEADLINE,
+    };
+    let reply = timeout(deadline, client.discover(request)).await.ok()?;
+    // Raises an alarm if the other node wants a certificate, and this one has none.
+    shared.note_denial(addresses, reply.as_ref().err());
+    let reply = reply.ok()?.into_inner();
+    // `told` has this node's own earlier, signed statements about its disk. If the disk holds less now, the daemon ends. So a node
+    // can notice lost data before its first vote.
+    shared.check_receipts(reply.told.as_ref());
+    report_of(&reply)
 }
 
 /// Reads the reply. `None`: the id of the node or of its cluster is not valid.
@@ -125,7 +127,7 @@ pub async fn introducers(shared: &DaemonState) -> BTreeSet<SocketAddr> {
     let port = shared.config.rpc_port;
     let names = shared.config.introducer_addresses().into_iter();
     let lookups = names.map(|(host, _)| async move {
-        let found = timeout(DISCOVER_DEADLINE, lookup_host((host, port))).await;
+        let found = timeout(LOOKUP_DEADLINE, lookup_host((host, port))).await;
         let found = found.ok()?.ok()?;
         Some(found.take(MAX_DISCOVERED).collect::<Vec<_>>())
     });

@@ -655,9 +655,8 @@ impl Peer for PeerService {
         let is_taken_out = from.is_some_and(|from| shared.is_taken_out(from));
         // If asked, confirm by a ReadIndex that a majority follows a leader now. A cluster that is dissolving answers no, so that
         // nobody joins it (rule: to whom a cluster gives way).
-        let deadline = shared.deadline_for(CONFIRM_DEADLINE);
         let is_leader_confirmed =
-            request.is_led && !shared.core().is_dissolving && shared.is_led(deadline).await;
+            request.is_led && !shared.core().is_dissolving && shared.is_led(CONFIRM_DEADLINE).await;
         // Read the state only now: the ReadIndex took a while.
         let core = shared.core();
         // What is durable on this disk.

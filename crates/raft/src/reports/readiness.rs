@@ -4,15 +4,10 @@
 //! A write needs a majority and the leader's state machine. A read needs a majority and the state machine of the node
 //! that is asked. So a node may know a leader, and have a complete state machine, and still serve nothing.
 
-use std::time::Duration;
-
 use raft_core::{Configuration, NodeId, PeerView, RoleName};
 
 use crate::shared::DaemonState;
 use crate::shared::inbox::Inspection;
-
-/// `/readyz` waits this long for the leader and its majority.
-pub const READY_DEADLINE: Duration = Duration::from_secs(1);
 
 /// What a node knows without asking another one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

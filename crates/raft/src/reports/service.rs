@@ -27,7 +27,7 @@ use crate::{limits::MAX_DISCOVERED, locked, logging::pid, net};
 /// An overview is used again for so long. So many open pages cost the cluster little more than one.
 const OVERVIEW_AGE: Duration = Duration::from_millis(500);
 
-/// A node that does not answer within this time is shown as silent.
+/// A node has so long to accept a connection, and again to answer. Otherwise it is shown as silent.
 const NEWS_DEADLINE: Duration = Duration::from_millis(700);
 
 const NO_STORY: &str = "the times of this entry are not known. Only the node that has answered an entry tells its story, only for a \
@@ -111,22 +111,17 @@ impl Reporter {
         if node == self.shared.id {
             return net::reply(self.news(Request::new(StatusRequest {})).await).ok();
         }
-        let asked = async {
-            // A kept connection is put back only after an answer. If the node has closed it meanwhile, a new one is tried at once.
-            let kept = locked(&self.channels).remove(&node);
-            if let Some(channel) = kept
-                && let Some(news) = self.ask(node, channel).await
-            {
-                return Some(news);
-            }
-            let addresses = self.shared.addresses.all_of(node);
-            let channel = self.shared.connect(Some(node), &addresses, NEWS_DEADLINE);
-            let channel = channel.await.ok()?;
-            // With a node far away, there may be no time left to ask. Then there is the next time.
-            locked(&self.channels).insert(node, channel.clone());
-            self.ask(node, channel).await
-        };
-        timeout(NEWS_DEADLINE, asked).await.ok()?
+        let ask = |channel| timeout(NEWS_DEADLINE, self.ask(node, channel));
+        // A kept connection is put back only after an answer. If the node has closed it meanwhile, a new one is tried at once.
+        let kept = locked(&self.channels).remove(&node);
+        if let Some(channel) = kept
+            && let Some(news) = ask(channel).await.ok()?
+        {
+            return Some(news);
+        }
+        let addresses = self.shared.addresses.all_of(node);
+        let channel = self.shared.connect(Some(node), &addresses, NEWS_DEADLINE);
+        ask(channel.await.ok()?).await.ok()?
     }
 
     /// Asks `node` on this connection, and keeps the connection if that node answers. Another one may have its address now.

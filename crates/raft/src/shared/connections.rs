@@ -13,7 +13,7 @@ use wire::raft::ErrorKind;
 use wire::status::detail_of;
 use wire::tls::{Credential, is_plain_text};
 
-use crate::limits::{CONNECT_DEADLINE, STREAM_DEADLINE};
+use crate::limits::{CONNECT_DEADLINE, STREAM_DEADLINE, TLS_DEADLINE};
 use crate::net;
 use crate::shared::DaemonState;
 
@@ -22,34 +22,37 @@ use crate::shared::DaemonState;
 struct Deadlines {
     /// Until the other machine has accepted the TCP connection.
     tcp: Duration,
-    /// Until the handshakes are done, too.
-    all: Duration,
+    /// From then on, until the handshakes are done.
+    handshakes: Duration,
 }
 
 impl Deadlines {
-    fn both(all: Duration) -> Deadlines {
-        Deadlines { tcp: all, all }
+    fn each(tcp: Duration) -> Deadlines {
+        let handshakes = tcp.max(TLS_DEADLINE);
+        Deadlines { tcp, handshakes }
     }
 }
 
 impl DaemonState {
     /// Opens a connection to the first of `addresses` that answers. In a secure cluster, `node` must answer there; `None`: any
     /// node of the cluster. While an open cluster becomes a secure one, a member may also answer in plain text.
+    ///
+    /// The TCP connection has `deadline`. The handshakes have as long again, and at least [`TLS_DEADLINE`].
     pub async fn connect(
         &self,
         node: Option<NodeId>,
         addresses: &[SocketAddr],
         deadline: Duration,
     ) -> Result<Channel, String> {
-        self.connect_within(node, addresses, Deadlines::both(deadline))
+        self.connect_within(node, addresses, Deadlines::each(deadline))
             .await
     }
 
     /// Like [`DaemonState::connect`], for a stream to `peer`. It soon gives up a machine that is gone, but waits for a busy daemon.
     pub async fn connect_for_stream(&self, peer: NodeId) -> Result<Channel, String> {
-        let (tcp, all) = (CONNECT_DEADLINE, STREAM_DEADLINE);
+        let (tcp, handshakes) = (CONNECT_DEADLINE, STREAM_DEADLINE);
         let addresses = self.addresses.all_of(peer);
-        self.connect_within(Some(peer), &addresses, Deadlines { tcp, all })
+        self.connect_within(Some(peer), &addresses, Deadlines { tcp, handshakes })
             .await
     }
 
@@ -80,7 +83,7 @@ impl DaemonState {
             false,
             node,
             addresses,
-            Deadlines::both(deadline),
+            Deadlines::each(deadline),
         )
         .await
     }
@@ -94,7 +97,7 @@ impl DaemonState {
         may_be_plain: bool,
         node: Option<NodeId>,
         addresses: &[SocketAddr],
-        Deadlines { tcp, all }: Deadlines,
+        Deadlines { tcp, handshakes }: Deadlines,
     ) -> Result<Channel, String> {
         if addresses.is_empty() {
             return Err("no address is known".to_owned());
@@ -104,8 +107,8 @@ impl DaemonState {
             let stream = net::dial_any(addresses, self.config.bind_ip, tcp).await;
             stream.map_err(|error| format!("{location}: {error}"))
         };
+        let stream = dial().await?;
         let connected = async {
-            let stream = dial().await?;
             let stream = match credential {
                 None => Either::Left(stream),
                 Some(credential) => match credential.connect(node.map(|node| node.0), stream).await
@@ -125,9 +128,9 @@ impl DaemonState {
             channel.map_err(|error| format!("{location}: {}", root_cause(&error)))
         };
         // In a box, because the state of TLS is large, and would enlarge the future of every call that may open a connection.
-        tokio::time::timeout(all, Box::pin(connected))
+        tokio::time::timeout(handshakes, Box::pin(connected))
             .await
-            .map_err(|_| format!("{location}: no answer in {} ms", all.as_millis()))?
+            .map_err(|_| format!("{location}: no answer in {} ms", handshakes.as_millis()))?
     }
 
     /// Raises an alarm while a member shows no certificate of this cluster. Gossip can invent other nodes, so they count only

@@ -25,8 +25,8 @@ use wire::raft as pb;
 use wire::raft::peer_client::PeerClient;
 
 use crate::limits::{
-    COMPARE_DEADLINE, COMPARE_DELAY, COMPARE_INTERVAL, COMPARE_QUESTIONS, DESCRIBE_DEADLINE,
-    MAX_TITLE_CHARS, SKIP_QUESTIONS,
+    COMPARE_DELAY, COMPARE_INTERVAL, COMPARE_QUESTIONS, DESCRIBE_DEADLINE, MAX_TITLE_CHARS,
+    ROUND_TRIP_DEADLINE, SKIP_QUESTIONS,
 };
 use crate::locked;
 use crate::net;
@@ -102,15 +102,15 @@ async fn ask_others(
     for node in nodes.into_iter().filter(|node| *node != shared.id) {
         let shared = shared.clone();
         let question = async move { Peer::reach(&shared, node).await?.ask(after, index).await };
-        asked.push((node, wire::task::spawn(timeout(COMPARE_DEADLINE, question))));
+        asked.push((node, wire::task::spawn(question)));
     }
     let mut replies = BTreeMap::new();
     for (node, asking) in asked {
-        // The three nested results are those of the task, the timeout, and the RPC.
+        // The two nested results are those of the task and the RPC.
         match asking.await {
-            Ok(Ok(Ok(reply))) => drop(replies.insert(node, reply)),
-            Ok(Ok(Err(reason))) => say!(debug, "COMPARE", "{node}: {reason}"),
-            _ => {}
+            Ok(Ok(reply)) => drop(replies.insert(node, reply)),
+            Ok(Err(reason)) => say!(debug, "COMPARE", "{node}: {reason}"),
+            Err(_) => {}
         }
     }
     replies
@@ -520,7 +520,7 @@ struct Peer<'a> {
 
 impl Peer<'_> {
     async fn reach(shared: &DaemonState, id: NodeId) -> Result<Peer<'_>, String> {
-        let client = connect(shared, id, COMPARE_DEADLINE).await?;
+        let client = connect(shared, id, ROUND_TRIP_DEADLINE).await?;
         Ok(Peer { shared, id, client })
     }
 
@@ -536,7 +536,7 @@ impl Peer<'_> {
             after,
         };
         let asked = self.client.compare_outcomes(request);
-        net::reply_within(COMPARE_DEADLINE, asked, "no answer").await
+        net::reply_within(ROUND_TRIP_DEADLINE, asked, "no answer").await
     }
 
     /// Finds where this node's state machine and the peer's first diverged. They agreed up to the index `after`, and differ at

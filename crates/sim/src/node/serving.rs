@@ -20,7 +20,7 @@ pub(crate) const MAX_WAITING: usize = 1_000;
 pub(super) const NOBODY: Address = Address::MAX;
 
 /// Within this time a leader must have confirmed that it leads: `CONFIRM_DEADLINE` in the daemon.
-const IS_LED_DEADLINE: Micros = 300_000;
+const IS_LED_DEADLINE: Micros = 2_000_000;
 
 /// A query that waits for its answer.
 pub(super) struct Reading {

@@ -14,7 +14,7 @@ use super::{DAMAGE_ALARM, Snapshots};
 use crate::convert;
 use crate::joined;
 use crate::limits::{
-    CONNECT_DEADLINE, DISCOVER_DEADLINE, MAX_SNAPSHOT_BYTES, SNAPSHOT_PART_DEADLINE,
+    CONNECT_DEADLINE, MAX_SNAPSHOT_BYTES, ROUND_TRIP_DEADLINE, SNAPSHOT_PART_DEADLINE,
     SNAPSHOT_PARTS, SNAPSHOT_REFUSED_PAUSE,
 };
 use crate::net::{self, status_line};
@@ -220,7 +220,7 @@ async fn ask_for_offer(
     request: pb::SnapshotRequest,
 ) -> Result<SnapshotOffer, String> {
     let asked = client.offer_snapshot(request);
-    let offer = net::reply_within(DISCOVER_DEADLINE, asked, "no answer").await?;
+    let offer = net::reply_within(ROUND_TRIP_DEADLINE, asked, "no answer").await?;
     let position = offer.position.ok_or("an offer without a position")?;
     Ok(SnapshotOffer {
         position: convert::from_position(position),
