@@ -349,6 +349,23 @@ mod tests {
         }
     }
 
+    /// clap wraps the help to the terminal. A text that is wrapped already would get lines with single words.
+    #[test]
+    fn no_help_breaks_a_sentence_by_hand() {
+        let mut commands = vec![CommandLine::command()];
+        while let Some(command) = commands.pop() {
+            let help = command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let broken = help
+                .lines()
+                .find(|line| line.starts_with(char::is_lowercase));
+            assert_eq!(broken, None, "{}", command.get_name());
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
+
     #[test]
     fn a_result_of_an_unknown_kind_is_no_success() {
         let none = Bytes::new();

@@ -17,11 +17,11 @@ use crate::bench::Plan;
 /// and so on; they are not deleted afterwards.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-PUTs are sent without a session unless --session is given: no call is repeated here, and a PUT
-that is done twice has done what it would do once. With sessions each caller opens its own.
---timeout is for each call. CPU and memory of the servers are told where their processes are on
-this machine, outside of containers, and this user's; CPU time is that of the measured part alone.
-For PUTs the report also shows how long they were in each stage on the leader. There, all entries
+PUTs are sent without a session unless --session is given: no call is repeated here, and a PUT \
+that is done twice has done what it would do once. With sessions each caller opens its own. \
+--timeout is for each call. CPU and memory of the servers are told where their processes are on \
+this machine, outside of containers, and this user's; CPU time is that of the measured part alone. \
+For PUTs the report also shows how long they were in each stage on the leader. There, all entries \
 that the log took together count once.
 
 Examples:

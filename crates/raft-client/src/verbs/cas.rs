@@ -12,7 +12,7 @@ use crate::ClientError;
 /// Sets a key to a new value if it has the old one; exit code 1 when it has another value, or none
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A value of several words is one argument of the shell, in the shell's quotes. In the log it is a
+A value of several words is one argument of the shell, in the shell's quotes. In the log it is a \
 JSON string: CAS door \"wide open\" shut.
 
 Examples:

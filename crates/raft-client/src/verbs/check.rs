@@ -39,8 +39,8 @@ const QUERIES: [&str; 4] = ["total", "LIST", "GET check", "GET number"];
 /// repetitions, gaps and snapshots, is killed and started again, and must give the same answers each time.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without --commands the program gets numbers, words and the commands of our key-value store. A program that refuses all of
-them needs its own. Each call has the time that a node gives it, whatever --timeout says. The guide for authors is
+Without --commands the program gets numbers, words and the commands of our key-value store. A program that refuses all of \
+them needs its own. Each call has the time that a node gives it, whatever --timeout says. The guide for authors is \
 proto/README.md.
 
 Examples:

@@ -38,8 +38,8 @@ enum Action {
 /// Writes the file NAME.pem; needs no running node
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Run this on the machine of a node, as root or as the user of the node, and name its data directory:
---credentials DATADIR. Then give the file to the client, which names it in the same way. Whoever has the file may do what its
+Run this on the machine of a node, as root or as the user of the node, and name its data directory: \
+--credentials DATADIR. Then give the file to the client, which names it in the same way. Whoever has the file may do what its \
 role allows, until it ends or you revoke it.
 
   reader  reads keys, watches them, and sees the status of the cluster
@@ -74,7 +74,7 @@ struct List {}
 /// Refuses all credentials with this name, for good
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The nodes close the connections of the client, and take no calls from it any more. A node that is cut off from the others does not
+The nodes close the connections of the client, and take no calls from it any more. A node that is cut off from the others does not \
 hear of this before it reaches them again. Until then it still answers what needs no majority: GET --stale, WATCH and status.
 
 The name is never given again. If the client is to go on, make a credential with another name.

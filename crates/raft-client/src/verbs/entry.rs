@@ -11,7 +11,7 @@ use crate::ClientError;
 /// Puts an entry for any state machine into the log, and prints the state machine's answer
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Words are joined by single spaces. Flags stand before the first word or behind the last one; what is between
+Words are joined by single spaces. Flags stand before the first word or behind the last one; what is between \
 them, or follows --, is a word. The answer is printed as it is, and a line ends behind it only on a terminal.
 
 Examples:

@@ -9,10 +9,10 @@ use crate::ClientError;
 /// Exits with 0 if the daemon at every endpoint takes requests. It does not check for a leader or a state machine
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A new node serves before it votes. If you replace one machine after the other, wait for its vote before you
-take the next one: until then, the cluster can lose no more nodes than before.
-With four nodes, or more than `Voters` (five), some are spares and never vote: then add --or-spare.
-Only the leader knows what a node has stored. If this program cannot ask the leader, --votes leaves that check
+A new node serves before it votes. If you replace one machine after the other, wait for its vote before you \
+take the next one: until then, the cluster can lose no more nodes than before. \
+With four nodes, or more than `Voters` (five), some are spares and never vote: then add --or-spare. \
+Only the leader knows what a node has stored. If this program cannot ask the leader, --votes leaves that check \
 out, and a spare does not count. So give --credentials in a secure cluster.
 
 Examples:

@@ -16,8 +16,8 @@ const MORE: &[u8] = b"-- more: ";
 /// Prints all keys, or those with a prefix, one on each line in the order of their bytes
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The state machine gives a bounded number of keys at a time, and is asked until there are no more: what was
-there all the while is listed. If the exit code is not 0, the list is not complete. --timeout is for each
+The state machine gives a bounded number of keys at a time, and is asked until there are no more: what was \
+there all the while is listed. If the exit code is not 0, the list is not complete. --timeout is for each \
 answer.
 
 Examples:

@@ -50,19 +50,19 @@ const ONCE_IN_MAX: Duration = Duration::from_secs(36_500 * 86_400);
 /// Runs a command while this machine holds a lock, and so on one machine at a time
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The lock is a key of the key-value store: GET shows who holds it, and DELETE breaks it. It is renewed while the command
-runs. If that fails for too long, or the lock is lost, the command and its process group get SIGTERM. What is left of
-them when a quarter of --ttl has passed gets SIGKILL. So does all that the command leaves running when it ends, on Linux
-also in another group or session. Processes of another user cannot be killed: put sudo before raft-client, and not
+The lock is a key of the key-value store: GET shows who holds it, and DELETE breaks it. It is renewed while the command \
+runs. If that fails for too long, or the lock is lost, the command and its process group get SIGTERM. What is left of \
+them when a quarter of --ttl has passed gets SIGKILL. So does all that the command leaves running when it ends, on Linux \
+also in another group or session. Processes of another user cannot be killed: put sudo before raft-client, and not \
 before the command.
 
-The command runs in a process group of its own, so it cannot read from a terminal, and Ctrl-Z does nothing. Do not stop
+The command runs in a process group of its own, so it cannot read from a terminal, and Ctrl-Z does nothing. Do not stop \
 raft-client alone with kill -STOP: the command would go on without the lock.
 
-A machine that was paused may go on writing for a moment after another one got the lock. What must be certain compares
+A machine that was paused may go on writing for a moment after another one got the lock. What must be certain compares \
 the number in RAFT_LOCK_TOKEN, and refuses any that is lower than one it has seen.
 
-The exit code is that of the command, or 128 and the number of the signal that ended it. If the command did not run, or
+The exit code is that of the command, or 128 and the number of the signal that ended it. If the command did not run, or \
 the lock was lost, the code is one of those of raft-client.
 
 Examples:

@@ -18,7 +18,7 @@ const SET: &[u8] = b"Success!";
 /// Sets a key of the key-value store to a value
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Words are joined by single spaces. Flags stand before the value or behind its last word. All between its first
+Words are joined by single spaces. Flags stand before the value or behind its last word. All between its first \
 word and its last one belongs to the value, whatever it looks like, and so does all that follows --.
 
 Examples:

@@ -58,7 +58,7 @@ enum Action {
 For a new cluster:
 1. raft-client secure init --data DIR, on one machine, as the user of the node. DIR is its DataDir.
 2. Start that node. It founds the cluster.
-3. Give the line that this command prints, LEEKY_JOIN_TOKEN=..., to the other nodes as a variable of their
+3. Give the line that this command prints, LEEKY_JOIN_TOKEN=..., to the other nodes as a variable of their \
    environment, and start them.
 
 For a cluster that runs already and is not secure:
@@ -87,11 +87,11 @@ struct Init {
 /// Ends plain text for good, in a cluster that ran before it became secure
 #[derive(Debug, Args)]
 #[command(after_help = "\
-This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no
-certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine.
+This lists the addresses from which programs have called in plain text within the last hour, and nodes that have no \
+certificate yet. If there are any, nothing is changed. A program may go on in plain text with the node on its own machine. \
 A node knows only the calls since its start and since `secure init`: so first let all nodes run for an hour.
 
-Clients of the file store (defish) are not listed: move them all to https:// first. When plain text ends, it restarts on
+Clients of the file store (defish) are not listed: move them all to https:// first. When plain text ends, it restarts on \
 all nodes, and does not answer for a few seconds. Then it refuses http://, also from its own machine.
 
 Example:
@@ -128,9 +128,9 @@ impl Close {
 /// Makes a join token: with it, new nodes become part of a secure cluster
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Start the new node with the line that this command prints in its environment, and with the other nodes as its
-Introducers. It keeps its place when the token has ended. Whoever has the token can make a node that reads
-everything, and that may vote some day. So this takes a credential also on the machine of a node: DIR is its
+Start the new node with the line that this command prints in its environment, and with the other nodes as its \
+Introducers. It keeps its place when the token has ended. Whoever has the token can make a node that reads \
+everything, and that may vote some day. So this takes a credential also on the machine of a node: DIR is its \
 DataDir, and only its user can read that.
 
 Example:
@@ -158,15 +158,15 @@ struct RevokeToken {
 #[command(after_help = "\
 A node that was stolen, or that you have taken out for good, still has the key. So, if it did not vote:
 1. raft-client leave NODE
-2. raft-client secure tokens, and revoke each one that the node had, or that you do not know: with a join token,
+2. raft-client secure tokens, and revoke each one that the node had, or that you do not know: with a join token, \
    it would come back as a new node (raft-client secure revoke-token NAME)
 3. raft-client secure new-gossip-key
 
-Nodes and clients go on. Mostly after half a minute, the old key is good for nothing. Members that are away get the
-new one when they return. A node that has left, or was removed because it was away for too long, needs a join token
+Nodes and clients go on. Mostly after half a minute, the old key is good for nothing. Members that are away get the \
+new one when they return. A node that has left, or was removed because it was away for too long, needs a join token \
 to come back.
 
-This is not enough if the node has run the file store, or has had secure/authority.pem: because it has ever voted,
+This is not enough if the node has run the file store, or has had secure/authority.pem: because it has ever voted, \
 or because you put that file there. Then:
 1. Stop all nodes, and run raft-client secure init --data DIR, with an empty DIR. Start no node on DIR.
 2. Copy DIR/secure/authority.pem to the same place in each data directory, and start the nodes.

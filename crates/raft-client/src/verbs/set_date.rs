@@ -10,10 +10,10 @@ use crate::ClientError;
 /// Sets the date of the log by the clocks of the nodes, also if that is earlier
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Every entry of the log has a date, which follows the clocks of most voters and never goes back by
-itself. If those clocks were ahead, the date stands still until they have reached it again, and
-`raft-client status` says so. First set the clocks of the nodes right, and then give this order. The
-state machines see that the date goes back, and nothing else changes: sessions, locks and keys that
+Every entry of the log has a date, which follows the clocks of most voters and never goes back by \
+itself. If those clocks were ahead, the date stands still until they have reached it again, and \
+`raft-client status` says so. First set the clocks of the nodes right, and then give this order. The \
+state machines see that the date goes back, and nothing else changes: sessions, locks and keys that \
 end go by the time of the log, which no clock moves.
 
 Example:

@@ -11,7 +11,7 @@ use crate::ClientError;
 /// Sets a key of the key-value store, and removes it after a time
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A PUT of the same key takes the end away. Words are taken as PUT takes them.
+A PUT of the same key takes the end away. Words are taken as PUT takes them. \
 Only time in which the cluster has a leader counts.
 
 Examples:

@@ -38,15 +38,15 @@ enum Action {
 /// Saves a snapshot from any node; it contains all writes that were acknowledged before
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node that answers takes a snapshot now, unless its newest one holds everything already. The file
-is checked as a whole before it gets its name; while it grows it is called FILE.part. A transfer that
-is cut begins again, at another node if there is one. All of it has to be done within --timeout: give
+The node that answers takes a snapshot now, unless its newest one holds everything already. The file \
+is checked as a whole before it gets its name; while it grows it is called FILE.part. A transfer that \
+is cut begins again, at another node if there is one. All of it has to be done within --timeout: give \
 a large state more than the 5 seconds.
 
-Of a file store, the snapshot has the names and the keys, but no bytes of files larger than 1 KiB.
+Of a file store, the snapshot has the names and the keys, but no bytes of files larger than 1 KiB. \
 Back those up with a client of S3.
 
-Without a majority nobody can say what was acknowledged. --stale saves what one node has, and says as
+Without a majority nobody can say what was acknowledged. --stale saves what one node has, and says as \
 of which entry: acknowledged writes may be missing from it.
 
 Examples:
@@ -85,17 +85,17 @@ struct Inspect {
 /// node
 #[derive(Debug, Args)]
 #[command(after_help = "\
-For a cluster that is lost for good: as long as a majority of its voters can be started again, start
+For a cluster that is lost for good: as long as a majority of its voters can be started again, start \
 them instead, and nothing is lost.
 
-What comes back is the state, as the beginning of a new cluster: it has another cluster_id, and nobody
-is in it but the node that restores. What was written behind the snapshot is gone. All sessions have
-expired. Nothing of the old cluster may be started beside it. Credentials, join tokens and keys of the
+What comes back is the state, as the beginning of a new cluster: it has another cluster_id, and nobody \
+is in it but the node that restores. What was written behind the snapshot is gone. All sessions have \
+expired. Nothing of the old cluster may be started beside it. Credentials, join tokens and keys of the \
 file store that were revoked after the snapshot are valid again: revoke them again.
 
-1. raft-client snapshot restore FILE --data DIR, for the node that is the first of Introducers (or
-   has FoundAlone). DIR is its DataDir, and must hold nothing of any node. Its processes must be
-   allowed to read and remove what is put there. If the old cluster was secure, copy secure/authority.pem
+1. raft-client snapshot restore FILE --data DIR, for the node that is the first of Introducers (or \
+   has FoundAlone). DIR is its DataDir, and must hold nothing of any node. Its processes must be \
+   allowed to read and remove what is put there. If the old cluster was secure, copy secure/authority.pem \
    of one of its nodes into the data directory of each node, or make a new one (raft-client secure init).
 2. Start this node first: member, raft, state-machine. It takes entries at once.
 3. Start the others with empty data directories. They join as in any cluster.

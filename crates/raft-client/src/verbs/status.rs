@@ -12,9 +12,9 @@ use crate::{NodeRow, Survey};
 /// Shows every node, each in its own words, and in its last line how the cluster is
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Works without a leader. The last line says how many voters live, how many more of them may be lost, what
-is wrong, and what to do. It begins with OK, with LOOK (requests are served, and a person should look) or
-with DOWN (they are not served). With --exit-code these are 0, 22 and 23; without it the exit code only
+Works without a leader. The last line says how many voters live, how many more of them may be lost, what \
+is wrong, and what to do. It begins with OK, with LOOK (requests are served, and a person should look) or \
+with DOWN (they are not served). With --exit-code these are 0, 22 and 23; without it the exit code only \
 says whether a node answered.
 
 Examples:
@@ -70,7 +70,8 @@ fn table(survey: &Survey) -> String {
     let has_refused = |row: &NodeRow| !row.answered && !row.role.is_empty();
     if survey.nodes.iter().any(has_refused) {
         text.push_str(
-            "Some nodes refuse this client, so their alarms are not shown: see --credentials.\n",
+            "Some nodes refuse this client, so their alarms are not shown and their rows are estimates: see --credentials. If your \
+             credential is right, their certificates may be wrong: read their logs.\n",
         );
     }
     for alarm in &survey.alarms {

@@ -24,9 +24,9 @@ const SIZE_USUAL: (usize, usize) = (80, 24);
 /// Shows the state of all nodes on the screen, until Ctrl-C
 #[derive(Debug, Args)]
 #[command(after_help = "\
-First how the cluster is, as in the last line of `raft-client status`; then who leads and for how long, the
-entries that are committed in a second, and of each node: whether it votes, how far its log, its commits and
-its state machine are, and what its log takes of MaxLogBytes. In a narrow window the last columns are left out.
+First how the cluster is, as in the last line of `raft-client status`; then who leads and for how long, the \
+entries that are committed in a second, and of each node: whether it votes, how far its log, its commits and \
+its state machine are, and what its log takes of MaxLogBytes. In a narrow window the last columns are left out. \
 Where standard output is no terminal, it is printed once.
 
 Example:

@@ -14,13 +14,13 @@ use client_library::basics::hex;
 /// Prints every change of the keys with a prefix as soon as it is applied, one on each line
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A line is the index of the entry in the log and what it did: `17 PUT key value` or `18 DELETE key`
-(CAS and INCR are told as PUT). Control characters are escaped; --json has the bytes as they are.
-Each change is told once and in the order of the log. When a node dies the watch goes on at another
+A line is the index of the entry in the log and what it did: `17 PUT key value` or `18 DELETE key` \
+(CAS and INCR are told as PUT). Control characters are escaped; --json has the bytes as they are. \
+Each change is told once and in the order of the log. When a node dies the watch goes on at another \
 endpoint where it was; if none is found within --timeout, it ends with the exit code for that.
 
-The nodes keep the changes of late only. To miss nothing, read first with --stale, which prints an index,
-and watch from the index after it. An index that is no longer kept is exit code 18, and one that lies ahead
+The nodes keep the changes of late only. To miss nothing, read first with --stale, which prints an index, \
+and watch from the index after it. An index that is no longer kept is exit code 18, and one that lies ahead \
 of the cluster's log, such as one of another cluster, is exit code 15. Ctrl-C ends a watch.
 
 Examples:
