@@ -44,9 +44,13 @@ const SICK_FACTOR: Micros = 4;
 /// The reason that a core gives when it refuses a vote because it hears a leader (rule: leader still heard).
 const HEARS_LEADER: &str = "a leader is heard";
 
+/// The reason that a core gives when it refuses the pre-vote of a later successor (rule: order of succession).
+const NOT_ITS_TURN: &str = "it is not its turn";
+
 /// All reasons for which a core may refuse a vote (§5.1, §5.2, §5.4.1; rules: leader still heard; rolled-back
-/// disk).
-const REASONS: [&str; 5] = [
+/// disk; order of succession).
+const REASONS: [&str; 6] = [
+    NOT_ITS_TURN,
     "its term is behind",
     HEARS_LEADER,
     "its disk may have lost promises",
@@ -724,6 +728,13 @@ impl ProcessRecord {
             return Some(format!(
                 "refuses a vote for no reason that is one: {reason}"
             ));
+        }
+        let campaigns =
+            |raft: &Raft| matches!(raft.role(), RoleName::PreCandidate | RoleName::Candidate);
+        if reason == NOT_ITS_TURN
+            && !(pre_vote && self.last_loss.is_some() && raft.is_none_or(campaigns))
+        {
+            return Some("claims its turn against a real vote, or outside of an election after a lost leader (rule: order of succession)".to_owned());
         }
         // A node that refuses because a leader is alive must be that leader, or must have heard from one recently.
         let is_false_reason =
