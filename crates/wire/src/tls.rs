@@ -91,8 +91,9 @@ pub fn check_may_begin_cluster(data: &Path) -> Result<(), String> {
         Ok(_) => Ok(()),
         Err(TlsError::OfVoters { path } | TlsError::Missing { path, .. }) => Err(format!(
             "{path} is missing, so this node cannot begin a cluster. Copy it from a node that has voted, or from your backup, and \
-             recover again. If it is lost, make a new one in an empty directory (raft-client secure init --data DIR), copy \
-             DIR/{AUTHORITY_FILE} to the same place on all nodes, and restart them. Then all clients need new credentials"
+             recover again. If it is lost, make a new one: raft-client secure init --data DIR, with an empty DIR on which you start no \
+             node. Copy DIR/{AUTHORITY_FILE} here, restart this node, and recover again. Then all clients need new credentials, and \
+             each old node needs the new file before you start it, or both clusters may take writes"
         )),
         Err(error) => Err(format!("this node cannot begin a cluster: {error}")),
     }
