@@ -178,7 +178,10 @@ impl Replication {
         if !self.answers.is_empty()
             && let Ok(permit) = LATE_COPIES.try_acquire()
         {
-            let late = timeout(SYNC_DEADLINE, self.answers.join_all());
+            // `join_all` would panic at a task that was aborted.
+            let mut answers = self.answers;
+            let ended = async move { while answers.join_next().await.is_some() {} };
+            let late = timeout(SYNC_DEADLINE, ended);
             wire::task::spawn(late.map(|_| drop(permit)));
         }
         Ok((self.label.sums, holders))
