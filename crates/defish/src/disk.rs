@@ -11,12 +11,15 @@
 //! ```
 
 mod arriving;
+mod aside;
+mod mark;
+mod room;
 mod syncing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, IoSliceMut, Write as _};
+use std::io::{self, ErrorKind, IoSliceMut};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -29,11 +32,9 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
 use defish_core::limits::BLOCK_BYTES;
-use defish_core::model::Part;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
-    Access, Advice, CWD, FlockOperation, Mode, OFlags, ResolveFlags, StatVfs, access, fadvise,
-    flock, openat2, statvfs,
+    Advice, CWD, FlockOperation, Mode, OFlags, ResolveFlags, fadvise, flock, openat2,
 };
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
@@ -41,11 +42,14 @@ use wire::{listen::descriptors, task::spawn_blocking};
 
 use self::arriving::{ARRIVING_MAX, WholePart};
 pub use self::arriving::{NotStored, WRITE_DEADLINE};
-use self::syncing::sync_parts_in_rounds;
+pub use self::aside::id_aside;
+use self::mark::{prepare, read_mark};
+use self::room::FULL_AFTER_FAILED_WRITE;
 pub use self::syncing::sync_whole_disk;
+use self::syncing::{SYNC_FAILED, exit_unless_synced, sync_parts_in_rounds, sync_path};
 use crate::label::{Label, label_of};
+use crate::locked;
 use crate::probe::Probe;
-use crate::{hex, locked};
 
 /// How long a reader waits for this disk.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -56,9 +60,6 @@ const RUNNING_MAX: usize = 256;
 /// The most threads that wait for the disk. If it hangs, they wait for ever, so the runtime needs more than these.
 pub const THREADS_MAX: usize = RUNNING_MAX + ARRIVING_MAX;
 
-/// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
-const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
-
 /// The least time between two lines of [`Disk::log_failure`] about the same action.
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(300);
 
@@ -67,12 +68,6 @@ const UNREAD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// See [`Disk::read_soon`].
 const CACHED_READ_BYTES_MAX: usize = 64 << 10;
-
-/// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
-const MIXED: &[u8] = &[0];
-
-/// With this empty file, a process that ends after a failed sync tells the next one. That one removes it with the rest of `incoming`.
-const SYNC_FAILED: &str = "incoming/sync-failed";
 
 /// A piece of a part's file.
 #[derive(Clone, Copy, PartialEq)]
@@ -124,8 +119,7 @@ pub struct Disk {
 
 impl Disk {
     /// Opens and locks the folder in which this node keeps *parts* (pieces of files), and starts the thread that writes new parts. A
-    /// missing folder is created. The folder is called a *store*, and its file `mark` identifies it: the store's id, a space, and the
-    /// cluster's id, both in hexadecimal. The cluster's id is empty in a new store.
+    /// missing folder is created. The folder is called a *store*, and its [`mark`] identifies it.
     ///
     /// # Errors
     /// When the disk fails, or another process has the folder.
@@ -136,14 +130,8 @@ impl Disk {
         let lock = File::open(folder).with_context(name)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .with_context(|| format!("another process has the folder {}", name()))?;
-        let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
-        let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
-        let id = u64::from_str_radix(id, 16);
-        let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
         let ids = ids_in(&folder.join("parts")).with_context(name)?;
-        // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
-        let cluster = hex_simd::decode_to_vec(cluster).ok();
-        let cluster = cluster.filter(|it| !it.is_empty() || ids.is_empty());
+        let (id, cluster) = read_mark(folder, !ids.is_empty())?;
         let mut has_sync_failed = folder.join(SYNC_FAILED).exists();
         // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
         // harm, and the store still serves its parts.
@@ -154,8 +142,7 @@ impl Disk {
         let parts_folder = Arc::new(File::open(folder.join("parts")).with_context(name)?);
         // After a failed sync the store still serves: it may have the last copies. A disk that the kernel has made read-only because of
         // an error refuses every sync. The folder itself may be new, so its parent is synced, too.
-        let sync = |folder| File::open(folder)?.sync_all();
-        has_sync_failed |= folder.ancestors().take(2).try_for_each(sync).is_err();
+        has_sync_failed |= folder.ancestors().take(2).try_for_each(sync_path).is_err();
         // This store will offer the parts that it finds. But the last process may have died before it had synced a name or a repair, and
         // a person may have copied parts here.
         has_sync_failed |= !ids.is_empty() && sync_whole_disk(&parts_folder).is_err();
@@ -169,7 +156,7 @@ impl Disk {
         Ok(Disk {
             folder: folder.to_owned(),
             id,
-            cluster: cluster.unwrap_or(MIXED.to_vec()),
+            cluster,
             has_sync_failed,
             ids: Mutex::new(ids),
             // The ids of new parts, for the repair task.
@@ -185,44 +172,6 @@ impl Disk {
             lock,
             parts_folder,
         })
-    }
-
-    /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
-    /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
-    /// it would take the parts of `cluster` for garbage.
-    ///
-    /// # Errors
-    /// Those of [`Disk::enter_cluster`].
-    pub fn start_in_cluster(&self, cluster: &[u8]) -> anyhow::Result<()> {
-        let written = match &*self.cluster {
-            [] => self.enter_cluster(cluster),
-            own if own == cluster => Ok(()),
-            _ => self.enter_cluster(MIXED),
-        };
-        let folder = self.folder.display();
-        written.with_context(|| format!(
-            "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
-             make the disk writable, or free some room"
-        ))
-    }
-
-    /// From now on the parts belong to this cluster. That counts from the next start on.
-    ///
-    /// # Errors
-    /// When the disk fails, or the folder was replaced: the mark of another store must not be overwritten.
-    pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
-        self.check_in_place()?;
-        write_mark(&self.folder, self.id, &hex(cluster))?;
-        File::open(&self.folder)?.sync_all()
-    }
-
-    /// Removes the mark. From its next start on, this is a new store: see [`prepare`].
-    ///
-    /// # Errors
-    /// Those of [`Disk::enter_cluster`].
-    pub fn give_up_id(&self) -> io::Result<()> {
-        self.check_in_place()?;
-        fs::remove_file(self.folder.join("mark"))
     }
 
     /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
@@ -385,8 +334,8 @@ impl Disk {
     /// # Errors
     /// The part may be only in memory, as on a disk that the kernel has made read-only because of an error.
     pub fn sync_copy(&self, id: u64) -> io::Result<()> {
-        let (path, sync) = (self.path(id), |path: &Path| File::open(path)?.sync_all());
-        match sync(&path).and_then(|()| sync(&self.folder.join("parts"))) {
+        let path = self.path(id);
+        match sync_path(&path).and_then(|()| sync_path(&self.folder.join("parts"))) {
             // The check that follows notices that the file is gone, and takes it off the list.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             // A lack of file descriptors says nothing about the disk.
@@ -482,119 +431,6 @@ impl Disk {
             _ => Ok(()),
         }
     }
-
-    /// Puts a part where nobody deletes it. Also succeeds if a person has removed the file of the part.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn set_aside(&self, id: u64) -> io::Result<()> {
-        if let Err(error) = move_aside(&self.folder, format!("{id:016x}").as_ref()) {
-            // On a disk that is not mounted, the file looks removed, too. So the folder of the store must be in place.
-            let is_gone = matches!(fs::exists(self.path(id)), Ok(false));
-            if !is_gone || self.check_in_place().is_err() {
-                self.log_failure("move to files/aside the part", &self.path(id), &error);
-                return Err(error);
-            }
-        }
-        locked(&self.ids).remove(&id);
-        Ok(())
-    }
-
-    /// Whether anything may be in `aside`. This reads only the first name.
-    pub fn has_aside(&self) -> bool {
-        let aside = self.folder.join("aside");
-        match fs::read_dir(&aside) {
-            Ok(mut names) => names.next().is_some(),
-            Err(error) if error.kind() == ErrorKind::NotFound => false,
-            Err(error) => {
-                self.log_failure("read", &aside, &error);
-                true
-            }
-        }
-    }
-
-    /// The parts in `aside`, each with its id.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn list_aside(&self) -> io::Result<Vec<(u64, PathBuf)>> {
-        let files = fs::read_dir(self.folder.join("aside"))?;
-        let parts = files.map(|file| file.map(|it| Some((id_aside(&it.file_name())?, it.path()))));
-        parts.filter_map(Result::transpose).collect()
-    }
-
-    /// Takes a file of [`Disk::list_aside`] back if it has the size and the checksums of `part`, and this store has no such copy.
-    /// Another part with its id, or a copy that cannot be read, is set aside. Returns whether it took the file. Then the caller
-    /// syncs the folders, before the store serves.
-    ///
-    /// # Errors
-    /// When the disk fails, the label of the file is damaged, or the file is marked by [`Disk::note_suspect`].
-    pub fn bring_back(&self, id: u64, part: &Part, from: &Path) -> io::Result<bool> {
-        let fits = |path: &Path| label_of(path).map(|it| it.is_of(part.size, &part.checksums));
-        if fits(&self.path(id)).unwrap_or(false) || !fits(from)? {
-            return Ok(false);
-        }
-        // A copy whose repair could not be synced would end the process again.
-        if fs::metadata(from)?.modified()? == SystemTime::UNIX_EPOCH {
-            return Err(io::Error::other("it may be damaged"));
-        }
-        if fs::exists(self.path(id))? {
-            self.set_aside(id)?;
-        }
-        fs::rename(from, self.path(id))?;
-        locked(&self.ids).insert(id, None);
-        Ok(true)
-    }
-
-    /// Syncs which parts are in `parts`, and which in `aside`.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn sync_names(&self) -> io::Result<()> {
-        sync_names(&self.folder)
-    }
-
-    /// Whether this process can make files here. It cannot if the disk is read-only, or the folders belong to another user. Other
-    /// causes, such as a quota or a file system without hard links, show only when a write fails.
-    fn is_writable(&self, now: Instant) -> bool {
-        let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
-        !self.has_failed_lately(now) && allows("incoming") && allows("parts")
-    }
-
-    fn has_failed_lately(&self, now: Instant) -> bool {
-        locked(&self.write_failed).is_some_and(|at| now < at + FULL_AFTER_FAILED_WRITE)
-    }
-
-    /// Remembers the error of a write for [`Disk::is_writable`], unless that knows the cause already, and returns the error. Too many
-    /// open files say nothing about the disk.
-    fn note_failed_write(&self, error: io::Error) -> io::Error {
-        if !descriptors::are_short(&error) && self.is_writable(Instant::now()) {
-            *locked(&self.write_failed) = Some(Instant::now());
-            tracing::error!(
-                "check this disk: a part was not written: {error}. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
-            );
-        }
-        error
-    }
-
-    /// How many bytes the disk has in all, and how many count as free: see [`room_of`].
-    ///
-    /// # Errors
-    /// When the system does not say.
-    fn room(&self) -> io::Result<(u64, u64)> {
-        let about = statvfs(&self.folder).map_err(io::Error::from);
-        let log = |error: &_| self.log_failure("read the free space of", &self.folder, error);
-        Ok(room_of(&about.inspect_err(log)?))
-    }
-
-    /// As [`Disk::room`], for the log. A disk that takes no files counts as full: then uploads avoid it, and `defish status` warns.
-    ///
-    /// # Errors
-    /// When the system does not say.
-    pub fn room_to_report(&self) -> io::Result<(u64, u64)> {
-        let ((bytes, free), is_writable) = (self.room()?, self.is_writable(Instant::now()));
-        Ok((bytes, if is_writable { free } else { 0 }))
-    }
 }
 
 /// For how long a part counts as unread, if the date of its last check is `checked`. Either date may come from a wrong clock.
@@ -608,85 +444,9 @@ fn unread_for(checked: SystemTime, now: SystemTime) -> Duration {
     age.unwrap_or_else(|ahead| ahead.duration()).min(UNREAD_MAX)
 }
 
-/// How many bytes a file system has in all, and how many count as free.
-///
-/// Each part needs an inode, and ext4 has only one for each 16 KiB. So small files use up the inodes long before the bytes, and then
-/// the log cannot make a file either. Therefore the share of free bytes is at most that of free inodes.
-fn room_of(about: &StatVfs) -> (u64, u64) {
-    // What is reserved for others is no room for this store.
-    let all = about
-        .f_blocks
-        .saturating_sub(about.f_bfree)
-        .saturating_add(about.f_bavail);
-    // Some file systems have no limit of inodes, and say 0.
-    let by_inodes = u128::from(all) * u128::from(about.f_favail);
-    let by_inodes = by_inodes.checked_div(about.f_files.into());
-    let free = by_inodes.unwrap_or(u128::MAX).min(about.f_bavail.into()) as u64;
-    let bytes = |blocks: u64| blocks.saturating_mul(about.f_frsize);
-    (bytes(all), bytes(free))
-}
-
-/// Makes what is missing of the folder of a store, which the caller syncs. The file `mark` says which store the folder is. Parts that
-/// are there without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
-fn prepare(folder: &Path) -> io::Result<()> {
-    if folder.is_symlink() && !fs::exists(folder)? {
-        let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
-        return Err(io::Error::other(sentence));
-    }
-    for name in ["incoming", "parts"] {
-        fs::create_dir_all(folder.join(name))?;
-    }
-    // A person may have removed it, and a store on a read-only disk can serve without it.
-    let _ = fs::create_dir(folder.join("aside"));
-    if !fs::exists(folder.join("mark"))? {
-        for part in fs::read_dir(folder.join("parts"))? {
-            move_aside(folder, &part?.file_name())?;
-        }
-        write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
-    }
-    Ok(())
-}
-
-/// Moves a file of a store from `parts` to `aside`. Two clusters may have given the same id, so a name that is taken gets a `+`.
-fn move_aside(folder: &Path, name: &OsStr) -> io::Result<()> {
-    // A person may have removed `aside`.
-    fs::create_dir_all(folder.join("aside"))?;
-    let mut to = folder.join("aside").join(name);
-    while fs::exists(&to)? {
-        to.as_mut_os_string().push("+");
-    }
-    fs::rename(folder.join("parts").join(name), to)
-}
-
-/// See [`Disk::sync_names`].
-fn sync_names(folder: &Path) -> io::Result<()> {
-    for name in ["aside", "parts"] {
-        // A person may have removed `aside`.
-        fs::create_dir_all(folder.join(name))?;
-        File::open(folder.join(name))?.sync_all()?;
-    }
-    Ok(())
-}
-
-/// Writes a mark in the place of the old one. The caller syncs the folder.
-fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
-    // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
-    sync_names(folder)?;
-    let new = folder.join("incoming/mark");
-    let mut file = File::create(&new)?;
-    writeln!(file, "{id:016x} {cluster}")?;
-    file.sync_all()?;
-    fs::rename(new, folder.join("mark"))
-}
-
 /// The id of the part that has a file with this name.
 fn id_of(name: &OsStr) -> Option<u64> {
     u64::from_str_radix(name.to_str()?, 16).ok()
-}
-
-/// The id of a part in `aside`, whose name may end with plus signs: see [`move_aside`].
-pub fn id_aside(name: &OsStr) -> Option<u64> {
-    id_of(name.to_str()?.trim_end_matches('+').as_ref())
 }
 
 /// The ids of all parts in a folder. What a person has put there is left alone.
@@ -695,26 +455,9 @@ fn ids_in(folder: &Path) -> io::Result<Ids> {
     ids.filter_map(Result::transpose).collect()
 }
 
-/// Looks at what came of a sync. After a failure the system may have forgotten what it could not write, and the next attempt would
-/// say that all is well. So the process ends, and reads the disk again when it starts. It leaves a note in the `folder` of the store.
-/// Without that, the next process would look healthy, take the next upload, and end again.
-fn exit_unless_synced(folder: &Path, result: io::Result<()>) {
-    if let Err(error) = result {
-        output::complain(format_args!(
-            "[DEFISH] the disk could not keep what was written: {error}. The parts that were arriving are not stored. This \
-             process ends, and begins again with what is on the disk"
-        ));
-        // A disk that cannot take the note is probably read-only or full, which the next process sees by itself.
-        let _ = File::create(folder.join(SYNC_FAILED));
-        output::exit(1);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-
-    use std::collections::BTreeSet;
 
     use defish_core::keeper::Pace;
     use futures_util::FutureExt as _;
@@ -854,68 +597,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_mark_says_which_store_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let mark = disk.id;
-        store(&disk, 1, b"kept").await.unwrap();
-        fs::write(folder.path().join("incoming/1"), "half").unwrap();
-        assert_eq!(arriving(folder.path()), 1);
-        disk.enter_cluster(b"first").unwrap();
-        assert!(Disk::open(folder.path()).is_err(), "it is in use");
-        flock(&disk.lock, FlockOperation::Unlock).unwrap();
-        let again = Disk::open(folder.path()).unwrap();
-        assert_eq!((again.id, arriving(folder.path())), (mark, 0));
-        assert_eq!(again.list(0..=u64::MAX, 9).len(), 1);
-        drop(again);
-        fs::remove_file(folder.path().join("mark")).unwrap();
-        let new = Disk::open(folder.path()).unwrap();
-        assert_ne!(new.id, mark);
-        assert!(
-            new.list(0..=u64::MAX, 9).is_empty(),
-            "the old parts are aside"
-        );
-        assert!(folder.path().join("aside/0000000000000001").exists());
-    }
-
-    #[tokio::test]
-    async fn no_part_replaces_another_that_lies_aside() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        // As a person may do who has saved its files.
-        fs::remove_dir(folder.path().join("aside")).unwrap();
-        for bytes in [b"a", b"b"] {
-            store(&disk, 1, bytes).await.unwrap();
-            disk.set_aside(1).unwrap();
-        }
-        store(&disk, 1, b"c").await.unwrap();
-        fs::remove_file(folder.path().join("mark")).unwrap();
-        prepare(folder.path()).unwrap();
-        let aside = fs::read_dir(folder.path().join("aside")).unwrap();
-        let kept = aside.map(|it| fs::read(it.unwrap().path()).unwrap()[0]);
-        assert_eq!(BTreeSet::from_iter(kept), BTreeSet::from(*b"abc"));
-    }
-
-    #[tokio::test]
-    async fn a_part_that_cannot_be_set_aside_stays_listed_until_its_file_is_removed() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let [parts, aside, away] = ["parts", "aside", "away"].map(|it| folder.path().join(it));
-        store(&disk, 1, b"a").await.unwrap();
-        let attempt = || (disk.set_aside(1).is_ok(), locked(&disk.ids).len());
-        fs::remove_dir(&aside).unwrap();
-        fs::write(&aside, "no folder").unwrap();
-        assert_eq!(attempt(), (false, 1));
-        fs::rename(&parts, &away).unwrap();
-        assert_eq!(attempt(), (false, 1));
-        fs::create_dir(&parts).unwrap();
-        assert_eq!(attempt(), (false, 1));
-        fs::rename(&away, &parts).unwrap();
-        fs::remove_file(disk.path(1)).unwrap();
-        assert_eq!(attempt(), (true, 0));
-    }
-
-    #[tokio::test]
     async fn a_part_that_cannot_be_deleted_stays_listed() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
@@ -934,20 +615,6 @@ mod tests {
         });
         assert_eq!(logged[0], logged[1], "only the first failure is logged");
         assert_eq!(disk.list(0..=u64::MAX, 9).len(), 1);
-    }
-
-    #[test]
-    fn a_disk_without_free_inodes_is_full() {
-        let room = |inodes, free_inodes| {
-            let mut about = statvfs("/").unwrap();
-            (about.f_blocks, about.f_bfree, about.f_bavail) = (105, 85, 80);
-            (about.f_frsize, about.f_files, about.f_favail) = (10, inodes, free_inodes);
-            room_of(&about)
-        };
-        assert_eq!(room(200, 190), (1000, 800));
-        assert_eq!(room(200, 10), (1000, 50));
-        assert_eq!(room(0, 0), (1000, 800));
-        assert_eq!(room(7, u64::MAX), (1000, 800));
     }
 
     #[test]
@@ -972,92 +639,6 @@ mod tests {
         fs::rename(folder.join("parts"), folder.join("old")).unwrap();
         fs::create_dir(folder.join("parts")).unwrap();
         assert!(other.check_in_place().is_err(), "it would sync the old one");
-    }
-
-    #[tokio::test]
-    async fn a_disk_that_has_refused_a_part_is_not_writable_for_a_while() {
-        for broken in ["incoming", "parts"] {
-            let folder = tempfile::tempdir().unwrap();
-            let disk = Arc::new(Disk::open(folder.path()).unwrap());
-            // As with a quota: the permissions allow a write, and it fails.
-            fs::remove_dir(folder.path().join(broken)).unwrap();
-            fs::write(folder.path().join(broken), "").unwrap();
-            disk.note_failed_write(Errno::MFILE.into());
-            assert!(disk.is_writable(Instant::now()));
-            let refused = store(&disk, 1, b"meow").await;
-            assert!(matches!(refused, Err(NotStored::Disk(_))), "{refused:?}");
-            assert!(!disk.is_writable(Instant::now()), "{broken}");
-            assert_eq!(disk.room_to_report().unwrap().1, 0);
-            let next = store(&disk, 2, b"meow").await;
-            assert!(matches!(next, Err(NotStored::FailedLately)), "{next:?}");
-            assert!(disk.is_writable(Instant::now() + FULL_AFTER_FAILED_WRITE));
-        }
-    }
-
-    #[test]
-    fn a_store_that_has_started_in_another_cluster_is_a_stranger_in_its_old_one() {
-        let folder = tempfile::tempdir().unwrap();
-        // Returns the cluster that the mark has named before.
-        let start_in = |cluster: &[u8]| {
-            let disk = Disk::open(folder.path()).unwrap();
-            disk.start_in_cluster(cluster).unwrap();
-            disk.cluster
-        };
-        let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
-        assert_eq!(marks, [b"", &b"old"[..], b"old", MIXED, MIXED]);
-        // Also root cannot write a folder as if it were a file.
-        fs::create_dir(folder.path().join("incoming/mark")).unwrap();
-        let refused = Disk::open(folder.path()).unwrap().start_in_cluster(b"new");
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("make the disk writable"), "{refused}");
-    }
-
-    #[test]
-    fn parts_under_a_damaged_mark_belong_to_no_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(Disk::open(folder.path()).unwrap().path(1), "meow").unwrap();
-        for mark in ["07 6f6c6", "07 6f6x64\n", "07 ", "07"] {
-            fs::write(folder.path().join("mark"), mark).unwrap();
-            assert_eq!(Disk::open(folder.path()).unwrap().cluster, MIXED, "{mark}");
-        }
-    }
-
-    #[test]
-    fn a_link_to_a_disk_that_is_not_mounted_is_explained() {
-        let data = tempfile::tempdir().unwrap();
-        let (link, folder) = (data.path().join("files"), data.path().join("disk"));
-        std::os::unix::fs::symlink(&folder, &link).unwrap();
-        let refused = Disk::open(&link).err().unwrap();
-        assert!(format!("{refused:#}").contains("mount the disk"));
-        fs::create_dir(&folder).unwrap();
-        Disk::open(&link).unwrap();
-    }
-
-    #[tokio::test]
-    async fn only_the_part_that_the_log_means_is_brought_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        // Four clusters have used one id.
-        for bytes in [b"a", b"b", b"c"] {
-            store(&disk, 1, bytes).await.unwrap();
-            if bytes == b"c" {
-                disk.note_suspect(1).unwrap();
-            }
-            disk.set_aside(1).unwrap();
-        }
-        store(&disk, 1, b"d").await.unwrap();
-        for (wanted, found) in [(b"x", b"d"), (b"c", b"d"), (b"b", b"b"), (b"d", b"d")] {
-            let mut part = Part::default();
-            (part.size, part.checksums) = (1, label(wanted).sums);
-            for (id, path) in disk.list_aside().unwrap() {
-                let _ = disk.bring_back(id, &part, &path);
-            }
-            assert_eq!(disk.read(1, 0, 1).unwrap(), &found[..]);
-            assert_eq!(disk.list_aside().unwrap().len(), 3);
-        }
-        let unreadable = folder.path().join("loop");
-        std::os::unix::fs::symlink("loop", &unreadable).unwrap();
-        assert!(disk.bring_back(1, &Part::default(), &unreadable).is_err());
     }
 
     #[tokio::test]

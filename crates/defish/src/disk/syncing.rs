@@ -1,4 +1,4 @@
-//! Lets the parts that arrive at about the same time share their syncs (group commit).
+//! Lets the parts that arrive at about the same time share their syncs (group commit), and ends the process if a sync fails.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +7,6 @@ use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use super::arriving::{Arriving, Caller, NotStored, WholePart};
-use super::exit_unless_synced;
 
 /// Files that are synced one by one. If more are waiting, the whole disk is synced: that takes as long as two or three files, unless
 /// other programs have written much.
@@ -15,6 +14,9 @@ const MAX_SEPARATE_SYNCS: usize = 3;
 
 /// The longest time that a part waits for others, so that they share their syncs.
 const GROUP_WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// With this empty file, a process that ends after a failed sync tells the next one. That one removes it with the rest of `incoming`.
+pub const SYNC_FAILED: &str = "incoming/sync-failed";
 
 /// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. `folder` is that of the whole store.
 ///
@@ -113,6 +115,26 @@ fn reports_sync_errors(release: &str) -> bool {
     // Linux does since 5.8.
     let mut numbers = release.split('.').map(|it| it.parse().unwrap_or(0));
     (numbers.next(), numbers.next()) >= (Some(5), Some(8))
+}
+
+/// Syncs a file, or the names in a folder.
+pub fn sync_path(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Looks at what came of a sync. After a failure the system may have forgotten what it could not write, and the next attempt would
+/// say that all is well. So the process ends, and reads the disk again when it starts. It leaves a note in the `folder` of the store.
+/// Without that, the next process would look healthy, take the next upload, and end again.
+pub fn exit_unless_synced(folder: &Path, result: io::Result<()>) {
+    if let Err(error) = result {
+        output::complain(format_args!(
+            "[DEFISH] the disk could not keep what was written: {error}. The parts that were arriving are not stored. This \
+             process ends, and begins again with what is on the disk"
+        ));
+        // A disk that cannot take the note is probably read-only or full, which the next process sees by itself.
+        let _ = File::create(folder.join(SYNC_FAILED));
+        output::exit(1);
+    }
 }
 
 #[cfg(test)]

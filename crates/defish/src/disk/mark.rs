@@ -1,0 +1,177 @@
+//! The file `mark`, which says who a store is and to which cluster its parts belong. It has the store's id, a space, and the cluster's
+//! id, both in hexadecimal. The cluster's id is empty in a new store.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use anyhow::Context as _;
+
+use super::Disk;
+use super::aside::{move_aside, sync_names};
+use super::syncing::sync_path;
+use crate::hex;
+
+/// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
+const MIXED: &[u8] = &[0];
+
+impl Disk {
+    /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
+    /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
+    /// it would take the parts of `cluster` for garbage.
+    ///
+    /// # Errors
+    /// Those of [`Disk::enter_cluster`].
+    pub fn start_in_cluster(&self, cluster: &[u8]) -> anyhow::Result<()> {
+        let written = match &*self.cluster {
+            [] => self.enter_cluster(cluster),
+            own if own == cluster => Ok(()),
+            _ => self.enter_cluster(MIXED),
+        };
+        let folder = self.folder.display();
+        written.with_context(|| format!(
+            "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
+             make the disk writable, or free some room"
+        ))
+    }
+
+    /// From now on the parts belong to this cluster. That counts from the next start on.
+    ///
+    /// # Errors
+    /// When the disk fails, or the folder was replaced: the mark of another store must not be overwritten.
+    pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
+        self.check_in_place()?;
+        write_mark(&self.folder, self.id, &hex(cluster))?;
+        sync_path(&self.folder)
+    }
+
+    /// Removes the mark. From its next start on, this is a new store: see [`prepare`].
+    ///
+    /// # Errors
+    /// Those of [`Disk::enter_cluster`].
+    pub fn give_up_id(&self) -> io::Result<()> {
+        self.check_in_place()?;
+        fs::remove_file(self.folder.join("mark"))
+    }
+}
+
+/// Makes what is missing of the folder of a store, which the caller syncs. The file `mark` says which store the folder is. Parts that
+/// are there without it may be of any time: they go to `aside`, and the store begins empty, with a new id.
+pub fn prepare(folder: &Path) -> io::Result<()> {
+    if folder.is_symlink() && !fs::exists(folder)? {
+        let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
+        return Err(io::Error::other(sentence));
+    }
+    for name in ["incoming", "parts"] {
+        fs::create_dir_all(folder.join(name))?;
+    }
+    // A person may have removed it, and a store on a read-only disk can serve without it.
+    let _ = fs::create_dir(folder.join("aside"));
+    if !fs::exists(folder.join("mark"))? {
+        for part in fs::read_dir(folder.join("parts"))? {
+            move_aside(folder, &part?.file_name())?;
+        }
+        write_mark(folder, rand::random_range(1..=u64::MAX), "")?;
+    }
+    Ok(())
+}
+
+/// The ids of the store and of its cluster.
+pub fn read_mark(folder: &Path, has_parts: bool) -> anyhow::Result<(u64, Vec<u8>)> {
+    let name = || folder.display().to_string();
+    let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
+    let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
+    let id = u64::from_str_radix(id, 16);
+    let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+    // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
+    let cluster = hex_simd::decode_to_vec(cluster).ok();
+    let cluster = cluster.filter(|it| !it.is_empty() || !has_parts);
+    Ok((id, cluster.unwrap_or(MIXED.to_vec())))
+}
+
+/// Writes a mark in the place of the old one. The caller syncs the folder.
+fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
+    // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
+    sync_names(folder)?;
+    let new = folder.join("incoming/mark");
+    let mut file = File::create(&new)?;
+    writeln!(file, "{id:016x} {cluster}")?;
+    file.sync_all()?;
+    fs::rename(new, folder.join("mark"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::Arc;
+
+    use rustix::fs::{FlockOperation, flock};
+
+    use super::*;
+    use crate::disk::tests::{arriving, store};
+
+    #[tokio::test]
+    async fn the_mark_says_which_store_it_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let mark = disk.id;
+        store(&disk, 1, b"kept").await.unwrap();
+        fs::write(folder.path().join("incoming/1"), "half").unwrap();
+        assert_eq!(arriving(folder.path()), 1);
+        disk.enter_cluster(b"first").unwrap();
+        assert!(Disk::open(folder.path()).is_err(), "it is in use");
+        flock(&disk.lock, FlockOperation::Unlock).unwrap();
+        let again = Disk::open(folder.path()).unwrap();
+        assert_eq!((again.id, arriving(folder.path())), (mark, 0));
+        assert_eq!(again.list(0..=u64::MAX, 9).len(), 1);
+        drop(again);
+        fs::remove_file(folder.path().join("mark")).unwrap();
+        let new = Disk::open(folder.path()).unwrap();
+        assert_ne!(new.id, mark);
+        assert!(
+            new.list(0..=u64::MAX, 9).is_empty(),
+            "the old parts are aside"
+        );
+        assert!(folder.path().join("aside/0000000000000001").exists());
+    }
+
+    #[test]
+    fn a_store_that_has_started_in_another_cluster_is_a_stranger_in_its_old_one() {
+        let folder = tempfile::tempdir().unwrap();
+        // Returns the cluster that the mark has named before.
+        let start_in = |cluster: &[u8]| {
+            let disk = Disk::open(folder.path()).unwrap();
+            disk.start_in_cluster(cluster).unwrap();
+            disk.cluster
+        };
+        let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
+        assert_eq!(marks, [b"", &b"old"[..], b"old", MIXED, MIXED]);
+        // Also root cannot write a folder as if it were a file.
+        fs::create_dir(folder.path().join("incoming/mark")).unwrap();
+        let refused = Disk::open(folder.path()).unwrap().start_in_cluster(b"new");
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains("make the disk writable"), "{refused}");
+    }
+
+    #[test]
+    fn parts_under_a_damaged_mark_belong_to_no_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(Disk::open(folder.path()).unwrap().path(1), "meow").unwrap();
+        for mark in ["07 6f6c6", "07 6f6x64\n", "07 ", "07"] {
+            fs::write(folder.path().join("mark"), mark).unwrap();
+            assert_eq!(Disk::open(folder.path()).unwrap().cluster, MIXED, "{mark}");
+        }
+    }
+
+    #[test]
+    fn a_link_to_a_disk_that_is_not_mounted_is_explained() {
+        let data = tempfile::tempdir().unwrap();
+        let (link, folder) = (data.path().join("files"), data.path().join("disk"));
+        std::os::unix::fs::symlink(&folder, &link).unwrap();
+        let refused = Disk::open(&link).err().unwrap();
+        assert!(format!("{refused:#}").contains("mount the disk"));
+        fs::create_dir(&folder).unwrap();
+        Disk::open(&link).unwrap();
+    }
+}
