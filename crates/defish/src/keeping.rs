@@ -63,7 +63,8 @@ impl Node {
                 Task::Work(jobs) => Done::Worked(self.work(jobs, &reachable).await),
                 // The parts of an earlier cluster have been moved away, so write the id of the present cluster to the disk.
                 Task::EnterCluster => {
-                    disk.enter_cluster(&started.index.cluster)?;
+                    let cluster = started.index.cluster.clone();
+                    disk.run(move |it| it.enter_cluster(&cluster)).await?;
                     tracing::warn!(
                         "this disk was of another cluster. Any parts that the log does not know are in files/aside: `defish rescue` \
                          writes them out, and they come back if a snapshot is restored that knows them"

@@ -6,7 +6,8 @@
 //!   a [`label`], and [`peers`] brings them from node to node.
 //! - [`s3`] answers clients. It asks and changes the [`index`], sends bytes to several stores, and reads them from any
 //!   ([`reading`]).
-//! - [`keeping`] repairs, and deletes what nobody needs. [`probe`] notices a disk that hangs. [`health`] says how everything is.
+//! - [`keeping`] repairs, and deletes what nobody needs. [`probe`] notices a disk that hangs. [`health`] says how everything is,
+//!   and [`metrics`] says it to Prometheus.
 //! - [`secure`] says who speaks TLS.
 //! - [`verbs`] is the command line.
 
@@ -16,6 +17,7 @@ mod health;
 mod index;
 mod keeping;
 mod label;
+mod metrics;
 mod node;
 mod page;
 mod peers;

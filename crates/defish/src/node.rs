@@ -2,13 +2,11 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use axum::extract::Request;
 use defish_core::model::{Question, Store, Stores};
 use futures_util::future::join_all;
-use wire::listen::Call;
 
 use crate::{disk::Disk, index::IndexClient, locked, peers::Peers};
 
@@ -21,9 +19,6 @@ const SLOW_READ: Duration = Duration::from_secs(1);
 /// The pause before all stores are asked again whether they are there.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
 
-/// A node counts as serving clients for so long after a request has begun, and until all its requests have ended.
-const CLIENTS_REMEMBERED: Duration = Duration::from_secs(2);
-
 /// With this, a node serves clients and looks after its files.
 #[derive(Clone)]
 pub struct Node {
@@ -33,8 +28,6 @@ pub struct Node {
     pub peers: Peers,
     /// The store of this one.
     pub disk: Arc<Disk>,
-    /// The number of that store's present start, which the log has read.
-    pub start: u64,
     /// A store with a lower start is known only from a restored log. If it runs, it serves the old cluster, and deletes our parts.
     pub first_start: u64,
     /// Which stores should be avoided.
@@ -102,19 +95,10 @@ impl Node {
         *waits.entry(store).or_default() += time;
     }
 
-    /// These times for Prometheus, by the addresses of the stores. With them an operator finds a slow disk or link.
-    pub async fn upload_wait_metrics(&self) -> String {
-        let stores = self.index.stores().await.unwrap_or_default();
+    /// For how long uploads have waited for a store, since this process has started.
+    pub fn upload_wait(&self, store: u64) -> Duration {
         let waits = &locked(&self.failures).upload_waits;
-        let wait = |store: &Store| waits.get(&store.id).map_or(0.0, Duration::as_secs_f64);
-        let name = "defish_upload_wait_seconds_total";
-        let mut text =
-            format!("# HELP {name} Time that uploads have waited.\n# TYPE {name} counter\n");
-        // A store that is leaving takes no uploads, and another one may have its address.
-        for store in stores.iter().filter(|it| !it.leaving) {
-            text += &format!("{name}{{store={:?}}} {}\n", store.address, wait(store));
-        }
-        text
+        waits.get(&store).copied().unwrap_or_default()
     }
 
     /// Whether a store is silent, and has not started again since it was asked.
@@ -171,34 +155,5 @@ impl Drop for ReadTimer<'_> {
                 .slow
                 .insert(self.store, Instant::now());
         }
-    }
-}
-
-/// The requests of clients to this node.
-#[derive(Default)]
-pub struct Clients {
-    last: Option<Instant>,
-    /// Each lives until the last byte of its answer is sent. So the port's limit of connections is also one for this list.
-    calls: Vec<Weak<Call>>,
-}
-
-impl Clients {
-    /// Remembers a request, if it is that of a client.
-    pub fn note(&mut self, request: &Request) {
-        // The probe of a load balancer is no client, nor is a page that is left open. Clients sign, in a header or in the query string.
-        let (uri, headers) = (request.uri(), request.headers());
-        let is_signed = headers.contains_key("authorization") || uri.query().is_some();
-        if is_signed && !uri.path().starts_with("/_page/") {
-            let call = request.extensions().get().map(Arc::downgrade);
-            self.last = Some(Instant::now());
-            self.calls.retain(|call| call.strong_count() > 0);
-            self.calls.extend(call);
-        }
-    }
-
-    /// The answer to [`Node::serves_clients`].
-    pub fn are_served(&self) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < CLIENTS_REMEMBERED;
-        self.last.is_some_and(is_recent) || self.calls.iter().any(|call| call.strong_count() > 0)
     }
 }

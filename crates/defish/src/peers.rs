@@ -257,7 +257,7 @@ pub async fn answer(node: &Node, request: Request) -> Response {
         (&Method::PUT, "part") => {
             let pieces = request.into_body().into_data_stream();
             return match disk.store(id, size_or_offset, pieces, WRITE_DEADLINE).await {
-                Ok(()) => node.start.to_string().into_response(),
+                Ok(()) => node.index.owner.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };
         }
@@ -326,7 +326,6 @@ mod tests {
             index: Arc::new(IndexClient::new(unused, None)),
             peers: connect(security.tls().unwrap()),
             disk,
-            start: 1,
             first_start: 0,
             failures: Arc::default(),
         };

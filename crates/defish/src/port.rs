@@ -1,23 +1,26 @@
 //! The one port of a node: for clients of S3, other stores, and Prometheus.
 
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
 
 use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, extract::Request, handler::HandlerWithoutStateExt as _};
-use wire::listen::{self, Port, Protocol, descriptors, exposition};
+use wire::listen::{self, Call, Port, Protocol, descriptors};
 
-use crate::node::{Clients, Node};
+use crate::node::Node;
 use crate::s3::{PIECE_BYTES, Service};
 use crate::secure::{Security, is_plain_text};
-use crate::{health::Health, locked, page, peers};
+use crate::{locked, metrics, page, peers};
 
 /// Connections to the port, of clients and of other stores. Each has a buffer of up to [`PIECE_BYTES`].
 const CONNECTIONS: usize = 2048;
 
 /// A client may be silent for so long: in the middle of a file, or on a new connection. Libraries open connections that they use later.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// A node counts as serving clients for so long after a request has begun, and until all its requests have ended.
+const CLIENTS_REMEMBERED: Duration = Duration::from_secs(2);
 
 /// Builds the HTTP server of the file store, without starting it: the [`Port`], which limits connections and does TLS, and a router
 /// that gives each request to [`route`].
@@ -66,7 +69,7 @@ async fn route(server: Arc<Server>, request: Request) -> Response {
     }
     // A signed request for `/metrics` is an S3 request for a bucket of that name.
     if request.uri() == "/metrics" && !request.headers().contains_key(AUTHORIZATION) {
-        return Box::pin(metrics(&server)).await;
+        return Box::pin(metrics::answer(&server.node, &server.port)).await;
     }
     // The page does not go through `Service`, which forbids scripts in all its answers.
     if let Some(file) = page::file_for(&request) {
@@ -86,13 +89,31 @@ async fn route(server: Arc<Server>, request: Request) -> Response {
     }
 }
 
-/// The answer for Prometheus.
-async fn metrics(server: &Server) -> Response {
-    let health = match Health::query_stale(&server.node.index).await {
-        Ok(health) => health.metrics(),
-        Err(error) => return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response(),
-    };
-    let connections = exposition("defish", &[&server.port]);
-    let waits = server.node.upload_wait_metrics().await;
-    (health + &waits + &config::build_info("defish") + &connections).into_response()
+/// The requests of clients to this node.
+#[derive(Default)]
+struct Clients {
+    last: Option<Instant>,
+    /// Each lives until the last byte of its answer is sent. So the port's limit of connections is also one for this list.
+    calls: Vec<Weak<Call>>,
+}
+
+impl Clients {
+    /// Remembers a request, if it is that of a client.
+    fn note(&mut self, request: &Request) {
+        // The probe of a load balancer is no client, nor is a page that is left open. Clients sign, in a header or in the query string.
+        let (uri, headers) = (request.uri(), request.headers());
+        let is_signed = headers.contains_key("authorization") || uri.query().is_some();
+        if is_signed && !uri.path().starts_with("/_page/") {
+            let call = request.extensions().get().map(Arc::downgrade);
+            self.last = Some(Instant::now());
+            self.calls.retain(|call| call.strong_count() > 0);
+            self.calls.extend(call);
+        }
+    }
+
+    /// The answer to [`Node::serves_clients`].
+    fn are_served(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < CLIENTS_REMEMBERED;
+        self.last.is_some_and(is_recent) || self.calls.iter().any(|call| call.strong_count() > 0)
+    }
 }

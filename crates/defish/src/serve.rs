@@ -152,7 +152,7 @@ async fn serve_files(
         return give_way_to_clone(&disk, &other, &member).await;
     }
     let registration = StoreStarted {
-        store: describe_store(&disk, &member, ip)?,
+        store: describe_store(&disk, &member, ip).await?,
         cluster: cluster.clone(),
         // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,
@@ -167,7 +167,8 @@ async fn serve_files(
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     // The mark comes first. Otherwise another cluster could take the parts that come back for its own garbage, and delete them.
-    disk.start_in_cluster(&cluster)?;
+    let marking = disk.run(move |it| Ok(it.start_in_cluster(&cluster)));
+    marking.await??;
     bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
@@ -176,7 +177,6 @@ async fn serve_files(
         index: Arc::new(index),
         peers: connect_to_peers(Secret::new(&started.index.secret))?,
         disk,
-        start,
         first_start: started.index.first,
         failures: Arc::default(),
     };
@@ -337,8 +337,8 @@ fn connect_to_index(raft: SocketAddr, security: &Security, state: Reader) -> Res
 }
 
 /// What the log is to know about the store of this node.
-fn describe_store(disk: &Disk, node: &NodeReference, ip: IpAddr) -> io::Result<Store> {
-    let (bytes, free) = disk.room_to_report()?;
+async fn describe_store(disk: &Arc<Disk>, node: &NodeReference, ip: IpAddr) -> io::Result<Store> {
+    let (bytes, free) = disk.run(Disk::room_to_report).await?;
     Ok(Store {
         id: disk.id,
         process: rand::random(),

@@ -109,43 +109,39 @@ impl Replication {
         self.send(piece).await
     }
 
+    /// Returns whether the store has taken the piece in time.
+    async fn send_to(&self, target: &Target, piece: Bytes) -> bool {
+        let store = target.store;
+        let is_spare = self.targets.len() > self.needed && self.is_silent(store);
+        let pause = match is_spare {
+            true => SILENT_STORE_PAUSE,
+            false => STORE_PAUSE,
+        };
+        // Most of the time there is room, and nobody waits.
+        let waits_since = (target.pieces.capacity() == 0).then(Instant::now);
+        let sent = timeout(pause, target.pieces.send(piece)).await;
+        if let Some(since) = waits_since {
+            self.node.note_upload_wait(store, since.elapsed());
+        }
+        if sent.is_err() {
+            target.task.abort();
+            if !is_spare {
+                tracing::warn!("store {store:016x} has delayed an upload for {pause:?}");
+                self.node.note_failure(store);
+            }
+        }
+        // If the channel is closed, the store has failed, and its task will say why.
+        matches!(sent, Ok(Ok(())))
+    }
+
     /// Sends a piece to each store, and leaves out those that have failed or take no more. It is an error if too few are left.
     async fn send(&mut self, piece: Bytes) -> S3Result<()> {
         let mut next = 0;
-        while let Some(Target {
-            store,
-            pieces,
-            task,
-        }) = self.targets.get(next)
-        {
-            let is_spare = self.targets.len() > self.needed && self.is_silent(*store);
-            let pause = if is_spare {
-                SILENT_STORE_PAUSE
-            } else {
-                STORE_PAUSE
-            };
-            // Most of the time there is room, and nobody waits.
-            let waits_since = (pieces.capacity() == 0).then(Instant::now);
-            let sent = timeout(pause, pieces.send(piece.clone())).await;
-            if let Some(since) = waits_since {
-                self.node.note_upload_wait(*store, since.elapsed());
+        while let Some(target) = self.targets.get(next) {
+            match self.send_to(target, piece.clone()).await {
+                true => next += 1,
+                false => drop(self.targets.swap_remove(next)),
             }
-            match sent {
-                Ok(Ok(())) => {
-                    next += 1;
-                    continue;
-                }
-                // The store has failed, and its task will say why.
-                Ok(Err(_closed)) => {}
-                Err(_elapsed) => {
-                    task.abort();
-                    if !is_spare {
-                        tracing::warn!("store {store:016x} has delayed an upload for {pause:?}");
-                        self.node.note_failure(*store);
-                    }
-                }
-            }
-            self.targets.swap_remove(next);
         }
         let left = self.targets.len();
         if left < self.needed {
@@ -301,7 +297,7 @@ impl Node {
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
         let incarnation = if store == self.disk.id {
             let stored = self.disk.store(id, size, pieces, WRITE_DEADLINE).await;
-            let stored = stored.map(|()| self.start);
+            let stored = stored.map(|()| self.index.owner.start);
             stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
             let body = axum::body::Body::from_stream(pieces);
