@@ -173,6 +173,7 @@ def chunks():
     assert body(other.get_object(Bucket="one", Key="chunk")) == large
     # The checksum is announced, but a body without chunks cannot have it.
     assert send("PUT", "/one/chunk", {"x-amz-trailer": "x-amz-checksum-crc32"}, b"unchecked") == 400
+    assert send("PUT", "/one/chunk", {"x-amz-trailer": "crc32"}, b"unchecked") == 501
     # A proxy has dropped the length. Then only a signed hash shows that the body is whole.
     signed = AWSRequest("PUT", sys.argv[1] + "/one/chunk", data=large[:MIB])
     S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)

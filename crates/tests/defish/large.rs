@@ -1,6 +1,6 @@
 //! The command line with large files.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
@@ -120,6 +120,41 @@ fn an_upload_that_fails_leaves_nothing() {
         .eventually("only its two parts are left", SOON, |cluster| {
             (parts(cluster).ok()?.len() == 2).then_some(())
         });
+}
+
+#[test]
+fn a_signal_during_the_abort_of_an_upload_stops_a_loop_of_the_shell() {
+    let files = Files::started(1);
+    let here = files.file("here");
+    std::fs::write(&here, bytes(PART + 1)).unwrap();
+    let node = TcpListener::bind("127.0.0.1:0").unwrap();
+    node.set_nonblocking(true).unwrap();
+    let address = format!("--endpoint=http://{}", node.local_addr().unwrap());
+    let put = files.command(1, &["put", &address, "--part-size=5", &here, "photos/cat"]);
+    let mut put = with_signals("--default-signal", &put).spawn().unwrap();
+    // A node that begins the upload, refuses its first part, and is slow to abort it.
+    let next_request = |method: &str| {
+        let cluster = &files.cluster;
+        let (caller, _) = cluster.eventually(method, SOON, |_| node.accept().ok());
+        let mut request = BufReader::new(&caller);
+        let lines = request.by_ref().lines().map(Result::unwrap);
+        let head = Vec::from_iter(lines.take_while(|it| !it.is_empty()));
+        assert!(head[0].starts_with(method), "{head:?}");
+        let body_bytes = if method == "PUT" { PART } else { 0 };
+        request.read_exact(&mut vec![0; body_bytes]).unwrap();
+        caller
+    };
+    let answer = |mut caller: TcpStream, status: &str| {
+        let body = "<UploadId>1</UploadId>";
+        let headers = format!("Connection: close\r\nContent-Length: {}", body.len());
+        write!(caller, "HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}").unwrap();
+    };
+    answer(next_request("HEAD"), "200 OK");
+    answer(next_request("POST"), "200 OK");
+    answer(next_request("PUT"), "403 Forbidden");
+    let _abort = next_request("DELETE");
+    kill_process(Pid::from_child(&put), Signal::INT).unwrap();
+    assert_eq!(put.wait().unwrap().signal(), Some(Signal::INT.as_raw()));
 }
 
 /// Starts `defish get` into an empty folder, from a node that sends only the beginning of a file. `signals` is an option of `env`.

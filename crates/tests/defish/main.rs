@@ -227,6 +227,13 @@ fn a_node_leaves_when_others_have_its_files() {
     let left = files.says(1, &["leave", "n4"]);
     assert!(left.contains("n4 holds nothing any more"), "{left}");
     assert_eq!(files.says(1, &["store", "n4"]), "");
+    // `raft-client` knows the name of a node, and not the id of its store.
+    let status = files.says(1, &["status", "--json"]);
+    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+    let mut stores = status["stores"].as_array().unwrap().iter();
+    let id = stores.find(|it| it["node"] == "n4").unwrap()["store"].to_string();
+    let left = files.says(1, &["leave", &id]);
+    assert!(left.contains("`raft-client leave n4`"), "{left}");
     files.cluster.kill(4);
     for name in &names {
         files.says(1, &["get", name, &back]);

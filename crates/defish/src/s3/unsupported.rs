@@ -165,15 +165,20 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
     let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
     let is_checksum =
         |name: &str| CHECKSUM_NAMES.contains(&name.trim_start_matches(CHECKSUM_PREFIX));
+    let is_checksum_header = |name: &str| {
+        let kind = name.strip_prefix(CHECKSUM_PREFIX);
+        kind.is_some_and(|it| CHECKSUM_NAMES.contains(&it))
+    };
     match header {
         "x-amz-acl" => value.is_empty() || PRIVATE_ACLS.contains(&&*value),
         "x-amz-metadata-directive" => ["", "copy", "replace"].contains(&&*value),
         "x-amz-tagging" => value.is_empty(),
         "x-amz-bucket-object-lock-enabled" => value == "false",
-        "x-amz-checksum-algorithm" | "x-amz-trailer" => is_checksum(&value),
+        "x-amz-checksum-algorithm" => is_checksum(&value),
+        "x-amz-trailer" => is_checksum_header(&value),
         "x-amz-checksum-type" => ["", "composite", "full_object"].contains(&&*value),
         "x-amz-checksum-mode" => true,
-        _ if header.starts_with(CHECKSUM_PREFIX) => is_checksum(header),
+        _ if header.starts_with(CHECKSUM_PREFIX) => is_checksum_header(header),
         _ => !HEADER_PREFIXES.iter().any(|it| header.starts_with(it)),
     }
 }

@@ -22,7 +22,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     let before = Health::query(index).await?;
     let found = find_store(&before.stores, node)?;
-    let (store, held_copies) = (found.store, found.copies);
+    // `node` may be the id of the store, which `raft-client` does not know.
+    let (store, name, held_copies) = (found.store, &found.node, found.copies);
     // Builds the Raft command that sets the status of the store.
     let set_status = |going: Going| {
         let going = going.into();
@@ -98,7 +99,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
             Some(drained) => break (drained.is_away, health.reasons_to_keep_disk(&last_seen)),
             // Another store has started on its node, or at its address. That says nothing about its copies.
             None => {
-                let is_its_new_store = |it: &StoreHealth| it.node == node && !it.is_leaving;
+                let is_its_new_store = |it: &StoreHealth| it.node == *name && !it.is_leaving;
                 if health.stores.iter().any(is_its_new_store) {
                     tell_once(format!(
                         "{node} has a new store, which takes files. If that is to leave, too, run this command again"
@@ -144,7 +145,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     }
     writeln!(
         stdout(),
-        "{node} holds nothing any more: run `raft-client leave {node}`, and then stop it. Run `defish leave {node}` again \
+        "{node} holds nothing any more: run `raft-client leave {name}`, and then stop it. Run `defish leave {node}` again \
          when `defish status` tells you to"
     )?;
     Ok(())

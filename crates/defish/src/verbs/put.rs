@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::http::{Method, Response, StatusCode, request::Builder};
 use bytes::Bytes;
 use defish_core::limits::{FILE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::{fs::File, time::timeout};
 use wire::task::spawn_blocking;
@@ -90,7 +90,7 @@ impl Put {
         };
         let begun = retry(begin).await?;
         let mut signals = ending_signals()?;
-        let interruption = spawn_blocking(move || signals.forever().next());
+        let mut interruption = spawn_blocking(move || signals.forever().next()).fuse();
         let begun = read_xml(begun).await;
         let id = element(&begun, "UploadId").context("no upload has begun: try again")?;
         let upload = format!("uploadId={id}");
@@ -99,7 +99,7 @@ impl Put {
                 Ok(()) => return Ok(()),
                 Err(error) => (error, None),
             },
-            signal = interruption => (anyhow!("interrupted"), signal?),
+            signal = &mut interruption => (anyhow!("interrupted"), signal?),
         };
         // This changes nothing if the upload has become a file after all.
         let aborted = timeout(ABORT_DEADLINE, s3.ask(Method::DELETE, &path, &upload)).await;
@@ -107,8 +107,8 @@ impl Put {
             Ok(Ok(it)) if it.status().is_success() => "nothing was stored",
             _ => "the upload failed: `defish ls` says whether the file is there. Parts that are left end in seven days",
         });
-        // The signal still ends the process: only then does Ctrl-C stop the script that has called it.
-        if let Some(signal) = signal {
+        // The signal still ends the process: only then does Ctrl-C stop the script that has called it. It may have come just now.
+        if let Some(signal) = signal.or_else(|| interruption.now_or_never()?.ok()?) {
             output::complain(format_args!("{error:#}"));
             output::flush();
             signal_hook::low_level::emulate_default_handler(signal)?;
