@@ -492,6 +492,13 @@ impl<'a> Run<'a> {
                     server.recorded()
                 ));
             }
+            // `recorded` stays when a state machine crashes, and the next one must replay the log.
+            if server.served() != Some(commit_index) {
+                return Some(format!(
+                    "the state machine of node {address} has applied {:?} of {commit_index}",
+                    server.served()
+                ));
+            }
         }
         let is_waiting = self.all_clients().any(Client::is_waiting);
         is_waiting.then(|| "a client waits for an answer".to_owned())

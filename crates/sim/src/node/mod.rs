@@ -492,6 +492,12 @@ impl Server {
         Some(self.process()?.recorded())
     }
 
+    /// The last entry that the running state machine has applied. `None`: none runs, or the daemon is not connected to it.
+    pub fn served(&self) -> Option<Index> {
+        self.env.machine.nonce()?;
+        Some(self.process()?.applying.epoch?.applied)
+    }
+
     /// How many requests and writes wait. This number must stay bounded.
     pub fn waiting(&self) -> usize {
         self.process().map_or(0, Process::waiting)
