@@ -15,6 +15,9 @@ use crate::io::{Effect, Event};
 use crate::message::{Message, RequestVote, RequestVoteReply};
 use crate::raft::{Raft, Role};
 
+/// A node that lets the others go first waits so many times as long before it campaigns.
+pub(crate) const LATE_FACTOR: u32 = 4;
+
 /// Between the turns of two nodes in the order of succession (rule: order of succession).
 const TURN_DELAY: Duration = Duration::from_millis(20);
 /// A random time up to this is added.
@@ -175,6 +178,11 @@ impl Raft {
             self.random_election_timeout()
         };
         self.succession.election_deadline = self.now + wait;
+    }
+
+    /// Delays the next campaign of this node by as much as a sick disk would.
+    pub(crate) fn let_others_campaign_first(&mut self) {
+        self.succession.election_deadline = self.now + self.options.elect_timeout_min * LATE_FACTOR;
     }
 
     /// When this node must look at its election timers again: the earliest of the ordinary timeout, a hinted

@@ -298,7 +298,7 @@ impl Raft {
     }
 
     /// Whether this leader has not heard the peer of late, or not at all yet.
-    fn is_away(&self, peer: &Progress) -> bool {
+    pub(crate) fn is_away(&self, peer: &Progress) -> bool {
         let silent = self.now.since(peer.last_contact);
         !peer.answered || silent >= self.options.elect_timeout_min
     }

@@ -350,6 +350,10 @@ impl Raft {
             if !self.hears_quorum() && !test_injects_bug!(NoCheckQuorum) {
                 return self.step_down("a majority has not answered for too long");
             }
+            if self.blocks_writes() {
+                self.step_down("its heartbeats reach a majority, and its entries do not: check the MTU of the network");
+                return self.let_others_campaign_first();
+            }
             self.stop_feeding_removed();
             self.heartbeat();
         }
@@ -367,6 +371,22 @@ impl Raft {
         self.majority_of(|node| {
             node == self.id || leading.progress.get(&node).is_some_and(is_heard)
         })
+    }
+
+    /// Whether the entries of this leader reach no majority, and the other voters could elect a leader without it (rule: entries that
+    /// do not arrive).
+    fn blocks_writes(&self) -> bool {
+        let Some(leading) = self.leading() else {
+            return false;
+        };
+        let heard = |node| leading.progress.get(&node).filter(|it| !self.is_away(it));
+        let is_blocked = |peer: &Progress| peer.is_blocked(&self.options);
+        let can_store = |peer: &Progress| !peer.health.disk_sick && !peer.health.log_full;
+        leading.progress.values().any(is_blocked)
+            && !self.majority_of(|node| {
+                node == self.id || heard(node).is_some_and(|it| !is_blocked(it))
+            })
+            && self.majority_of(|node| heard(node).is_some_and(can_store))
     }
 
     /// Becomes a follower of nobody, in the same term.

@@ -12,6 +12,9 @@ use crate::options::Options;
 /// times.
 const MAX_DOUBLINGS: u32 = 4;
 
+/// See [`Progress::is_blocked`]. The time, in multiples of `elect_timeout_max`.
+const BLOCKED_TIMEOUTS: u32 = 2;
+
 /// The leader's view of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Progress {
@@ -46,6 +49,8 @@ pub(crate) struct Progress {
     pub(crate) caught_up_since: Option<Time>,
     /// Since when the peer says that its log is full, lacks entries, and has acknowledged no new one.
     pub(crate) full_since: Option<Time>,
+    /// When the first and the last stream to the peer was opened since it lacks entries, and has acknowledged no new one.
+    futile_streams: Option<(Time, Time)>,
 }
 
 /// Whether the leader knows where the peer's log joins its own.
@@ -126,6 +131,10 @@ impl Progress {
         change(&mut self.last_progress);
         self.caught_up_since.iter_mut().for_each(&mut *change);
         self.full_since.iter_mut().for_each(&mut *change);
+        if let Some((first, last)) = &mut self.futile_streams {
+            change(first);
+            change(last);
+        }
         if let Mode::Probe {
             awaiting: Some(since),
             ..
@@ -133,6 +142,21 @@ impl Progress {
         {
             change(since);
         }
+    }
+
+    /// A new stream to the peer was opened. `last` is the end of the leader's log.
+    pub(crate) fn note_new_stream(&mut self, last: Index, now: Time) {
+        if self.match_index < last {
+            self.futile_streams.get_or_insert((now, now)).1 = now;
+        }
+    }
+
+    /// Whether the streams to the peer have been breaking for some time, and none has brought it an entry (rule: entries that do not
+    /// arrive). A slow link or disk does not break a stream.
+    pub(crate) fn is_blocked(&self, options: &Options) -> bool {
+        let patience = options.elect_timeout_max * BLOCKED_TIMEOUTS;
+        let streams = self.futile_streams;
+        streams.is_some_and(|(first, last)| last.since(first) >= patience)
     }
 
     /// Messages to the peer may be lost: ask again where the logs agree.
@@ -201,7 +225,7 @@ impl Progress {
     /// flight.
     pub(crate) fn acknowledged(&mut self, index: Index, now: Time) {
         if index > self.match_index {
-            self.full_since = None;
+            (self.full_since, self.futile_streams) = (None, None);
         }
         self.match_index = self.match_index.max(index);
         self.next_index = self.next_index.max(self.match_index + 1);

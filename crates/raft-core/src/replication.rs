@@ -174,8 +174,9 @@ impl Raft {
 
     /// A new stream to the peer was opened. Messages on the old one may be lost.
     pub(crate) fn on_connected(&mut self, peer: NodeId) {
-        let now = self.now;
+        let (now, last) = (self.now, self.log.last().index);
         if let Some(progress) = self.progress_of(peer) {
+            progress.note_new_stream(last, now);
             progress.probe(now);
             let succession = self.order_of_succession();
             self.send_heartbeat(peer, succession);

@@ -386,6 +386,74 @@ fn check_quorum_takes_the_role() {
     assert_ne!(one.raft.role(), RoleName::Leader);
 }
 
+/// A leader with an entry that nobody has. Each second, the followers in `heard` answer heartbeats, and then `happens` is called. Returns
+/// the leader when it has stepped down, or after a minute.
+fn leader_with_new_entry(heard: &[u64], happens: impl Fn(&mut One)) -> One {
+    let mut one = One::leader(1, &[1, 2, 3], &[1]);
+    one.put("large");
+    let (term, end) = (one.raft.term(), one.now + milliseconds(60_000));
+    for round in 1.. {
+        for peer in heard {
+            one.hear(*peer, heartbeat_reply(term, 0));
+        }
+        if round % 4 == 0 {
+            happens(&mut one);
+        }
+        one.wait(milliseconds(250));
+        if one.raft.role() != RoleName::Leader || one.now >= end {
+            break;
+        }
+    }
+    one
+}
+
+fn reconnect(one: &mut One, peers: &[u64]) {
+    for peer in peers {
+        one.settle(Input::Connected { peer: node(*peer) });
+    }
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn a_leader_whose_entries_do_not_arrive_steps_down() {
+    let mut one = leader_with_new_entry(&[2, 3], |one| reconnect(one, &[2, 3]));
+    assert_eq!(one.raft.role(), RoleName::Follower);
+    let stepped_down = one.now;
+    one.wait_for_campaign();
+    let others_wait = Options::default().elect_timeout_max;
+    assert!(one.now - stepped_down > others_wait, "it would win again");
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn a_leader_stays_if_entries_arrive_or_nobody_could_succeed_it() {
+    let stays = |heard, happens: fn(&mut One)| {
+        leader_with_new_entry(heard, happens).raft.role() == RoleName::Leader
+    };
+    assert!(stays(&[2, 3], |_| ()), "the link is only slow");
+    assert!(stays(&[2, 3], |one| reconnect(one, &[2])), "one is enough");
+    assert!(stays(&[2], |one| reconnect(one, &[2, 3])), "one is dead");
+    assert!(stays(&[2, 3], |one| {
+        one.all_ack();
+        one.put("more");
+        reconnect(one, &[2, 3]);
+    }));
+    assert!(stays(&[2, 3], |one| {
+        one.all_ack();
+        reconnect(one, &[2, 3]);
+    }));
+    assert!(stays(&[], |one| {
+        let full = Health {
+            log_full: true,
+            ..Health::default()
+        };
+        for peer in [2, 3] {
+            one.hear(peer, health_reply(one.raft.term(), full));
+        }
+        reconnect(one, &[2, 3]);
+    }));
+}
+
 /// Rule: cold start. After a start, a pre-vote within 150 ms; and who has heard no leader since its start
 /// grants.
 #[test]
