@@ -7,7 +7,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::Instant;
+use wire::names::{NotFound, look_up};
 
 use crate::error::ClientError;
 
@@ -20,7 +21,7 @@ const ENDPOINTS_MAX: usize = 256;
 /// The largest number of addresses to try, for all endpoints together.
 const ADDRESSES_MAX: usize = 1024;
 
-/// How long the lookup of one name may take, so that a resolver that hangs does not use up the whole timeout.
+/// How long the endpoints that have an address wait for the lookups of the others.
 const RESOLVE_DEADLINE: Duration = Duration::from_millis(1500);
 
 /// A host, by name or by address, and a port.
@@ -105,21 +106,23 @@ pub fn parse_endpoints(text: &str) -> Result<Vec<Endpoint>, ClientError> {
 }
 
 /// Looks up the addresses of all endpoints at the same time, within `deadline`. The result has each address once, in the
-/// order of the endpoints.
+/// order of the endpoints. While the name service is silent and no endpoint has an address, this goes on waiting.
 pub async fn resolve(endpoints: &[Endpoint], deadline: Duration) -> Resolved {
-    let deadline = deadline.min(RESOLVE_DEADLINE);
-    let mut lookups = JoinSet::new();
-    for (number, endpoint) in endpoints.iter().cloned().enumerate() {
-        lookups.spawn(async move { (number, addresses_of(&endpoint, deadline).await) });
-    }
-    let mut answers = lookups.join_all().await;
-    answers.sort_by_key(|(number, _)| *number);
-
+    let began = Instant::now();
+    let answers = loop {
+        let left = deadline.saturating_sub(began.elapsed());
+        let answers = look_up_all(endpoints, left.min(RESOLVE_DEADLINE)).await;
+        let must_wait =
+            answers.contains(&Err(NotFound::Late)) && answers.iter().all(Result::is_err);
+        if !must_wait || left <= RESOLVE_DEADLINE {
+            break answers;
+        }
+    };
     let mut resolved = Resolved::default();
-    for (_, answer) in answers {
+    for (endpoint, answer) in endpoints.iter().zip(answers) {
         match answer {
             Ok(addresses) => resolved.addresses.extend(addresses),
-            Err(reason) => resolved.unresolved.push(reason),
+            Err(reason) => resolved.unresolved.push(format!("{endpoint} ({reason})")),
         }
     }
     let mut seen = BTreeSet::new();
@@ -128,21 +131,18 @@ pub async fn resolve(endpoints: &[Endpoint], deadline: Duration) -> Resolved {
     resolved
 }
 
-/// The addresses of one endpoint. A name is looked up; if that fails, the error says why.
-async fn addresses_of(endpoint: &Endpoint, deadline: Duration) -> Result<Vec<SocketAddr>, String> {
-    if let Ok(ip) = endpoint.host.parse::<IpAddr>() {
-        return Ok(vec![SocketAddr::new(ip, endpoint.port)]);
+/// The answer for each endpoint, in their order.
+async fn look_up_all(
+    endpoints: &[Endpoint],
+    patience: Duration,
+) -> Vec<Result<Vec<SocketAddr>, NotFound>> {
+    let mut lookups = JoinSet::new();
+    for (number, Endpoint { host, port }) in endpoints.iter().cloned().enumerate() {
+        lookups.spawn(async move { (number, look_up(&host, port, patience).await) });
     }
-    let lookup = tokio::net::lookup_host((endpoint.host.as_str(), endpoint.port));
-    let reason = match timeout(deadline, lookup).await {
-        Ok(Ok(addresses)) => match Vec::from_iter(addresses) {
-            addresses if addresses.is_empty() => "the name has no address",
-            addresses => return Ok(addresses),
-        },
-        Ok(Err(_)) => "the name does not resolve",
-        Err(_) => "the name service does not answer",
-    };
-    Err(format!("{endpoint} ({reason})"))
+    let mut answers = lookups.join_all().await;
+    answers.sort_by_key(|(number, _)| *number);
+    answers.into_iter().map(|(_, answer)| answer).collect()
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use config::Config;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::handle::DriverHandle;
 use crate::own_address::OwnAddress;
@@ -54,8 +53,9 @@ impl Introducers {
     pub(crate) async fn resolve(&mut self) {
         let lookups = self.names.iter().cloned().map(|(host, port)| {
             wire::task::spawn(async move {
-                let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
-                let mut found: Vec<SocketAddr> = found.ok()?.ok()?.take(MAX_ADDRESSES).collect();
+                let found = wire::names::look_up(&host, port, RESOLVE_TIMEOUT).await;
+                let mut found = found.ok()?;
+                found.truncate(MAX_ADDRESSES);
                 // DNS may change the order of its answers. That must not look like a change of the addresses.
                 found.sort();
                 found.dedup();

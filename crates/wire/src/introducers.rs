@@ -10,11 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use tokio::net::TcpSocket;
-use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Endpoint;
 
 use crate::connect::{Opening, connect};
+use crate::names::look_up;
 use crate::raft::peer_client::PeerClient;
 use crate::raft::{DiscoverRequest, ErrorKind};
 use crate::status::detail_of;
@@ -85,9 +85,9 @@ async fn addresses_of(introducers: &[(String, u16)], own: SocketAddr) -> Option<
     let is_own = |ip: IpAddr| ip == own.ip() || (own.ip().is_unspecified() && has_address(ip));
     let (mut addresses, mut are_known) = (Vec::new(), true);
     for (host, _) in introducers {
-        match timeout(ANSWER_DEADLINE, lookup_host((host.as_str(), own.port()))).await {
-            Ok(Ok(found)) => addresses.extend(found.filter(|address| !is_own(address.ip()))),
-            _ => are_known = false,
+        match look_up(host, own.port(), ANSWER_DEADLINE).await {
+            Ok(found) => addresses.extend(found.into_iter().filter(|it| !is_own(it.ip()))),
+            Err(_) => are_known = false,
         }
     }
     addresses.truncate(MAX_ASKED);

@@ -53,6 +53,7 @@ pub mod connect;
 pub mod gather;
 pub mod introducers;
 pub mod listen;
+pub mod names;
 pub mod status;
 /// For the programs of this project: nobody else may rely on it.
 #[doc(hidden)]

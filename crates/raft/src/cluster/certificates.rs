@@ -97,7 +97,7 @@ async fn ask<T>(
     answers.append(&mut failures);
     anyhow::ensure!(
         !answers.is_empty(),
-        "no other node is known here: Introducers names where to look"
+        "no other node is known here: Introducers names where to look, and its names must resolve"
     );
     answers.truncate(FAILURES_SHOWN);
     Err(anyhow::Error::msg(

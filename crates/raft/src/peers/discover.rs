@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use raft_core::{ClusterId, Ended, NodeId};
 use raft_disk::witness::Answer;
-use tokio::net::lookup_host;
 use tokio::time::timeout;
 use wire::raft::{DiscoverReply, DiscoverRequest};
 
@@ -127,12 +126,11 @@ pub async fn introducers(shared: &DaemonState) -> BTreeSet<SocketAddr> {
     let port = shared.config.rpc_port;
     let names = shared.config.introducer_addresses().into_iter();
     let lookups = names.map(|(host, _)| async move {
-        let found = timeout(LOOKUP_DEADLINE, lookup_host((host, port))).await;
-        let found = found.ok()?.ok()?;
-        Some(found.take(MAX_DISCOVERED).collect::<Vec<_>>())
+        let found = wire::names::look_up(&host, port, LOOKUP_DEADLINE).await;
+        found.unwrap_or_default().into_iter().take(MAX_DISCOVERED)
     });
     let found = futures_util::future::join_all(lookups).await;
     let own = shared.addresses.own_ip();
-    let found = found.into_iter().flatten().flatten();
+    let found = found.into_iter().flatten();
     found.filter(|address| Some(address.ip()) != own).collect()
 }
