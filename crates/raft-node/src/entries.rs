@@ -133,6 +133,9 @@ pub enum Action<C: Callers> {
     /// Ask the members whether this node still belongs to them, by sending a Hello to each. If somebody refuses this node
     /// ([`Raft::refused_by`]), ask all other nodes that the host knows, too.
     Knock,
+    /// Open the stream for small messages to each of these nodes, unless it is open. Try it only once (rule: streams before
+    /// an election).
+    OpenStreams(BTreeSet<NodeId>),
     /// A batch with this number of entries was appended.
     Digested(usize),
 }
@@ -167,6 +170,8 @@ pub struct Entries<C: Callers> {
     notices_due: Time,
     /// The committed configuration at the end of the last round.
     configuration_index: Index,
+    /// A peer has opened a stream to this node since the end of the last round.
+    has_new_stream: bool,
     next_membership_check: Time,
     next_health_report: Time,
     /// Whether this node leads, and the index of its configuration, at the last call of [`Entries::kept_open`].
@@ -188,6 +193,7 @@ impl<C: Callers> Entries<C> {
     pub fn new(raft: Raft, usual_write_bytes: usize, now: Time) -> Entries<C> {
         Entries {
             configuration_index: raft.committed_configuration().0,
+            has_new_stream: false,
             raft,
             actions: VecDeque::new(),
             last_request: 0,
@@ -293,6 +299,9 @@ impl<C: Callers> Entries<C> {
                 return;
             }
             self.last_persisted = report.sequence;
+        }
+        if let Input::Hello { challenged, .. } = &input {
+            self.has_new_stream |= challenged.is_none();
         }
         for effect in self.raft.step(now, input) {
             self.queue_action(now, effect);
@@ -411,9 +420,23 @@ impl<C: Callers> Entries<C> {
             self.actions.push_back(Action::Knock);
         }
         self.send_due_commit_notices(now);
+        self.open_streams_to_voters();
         // `hold_back_notice` compares with this index in the next round: the commit of a new configuration is announced without
         // delay.
         self.configuration_index = self.raft.committed_configuration().0;
+    }
+
+    /// A voter connects to the other voters when the members have changed, or when a peer has connected to it. The peer may have
+    /// started anew, or a broken network may work again (rule: streams before an election).
+    fn open_streams_to_voters(&mut self) {
+        let has_changed = self.raft.committed_configuration().0 != self.configuration_index;
+        if !std::mem::take(&mut self.has_new_stream) && !has_changed {
+            return;
+        }
+        let mut others = self.raft.configuration().1.voters.clone();
+        if others.remove(&self.raft.id()) {
+            self.actions.push_back(Action::OpenStreams(others));
+        }
     }
 
     /// Queues the delayed messages that tell followers a new commit index, if their time has come. They were delayed for a

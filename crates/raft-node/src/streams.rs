@@ -2,7 +2,8 @@
 //!
 //! Each peer has two, so that no heartbeat waits behind large messages (rule: heartbeats beside bulk). A stream is opened
 //! when there is something to send, and after a failure not before a pause. A leader also keeps the bulk stream to every
-//! member open: when it ends, the member learns that the leader's process is gone (rule: lost leader).
+//! member open: when it ends, the member learns that the leader's process is gone (rule: lost leader). Voters open their
+//! small streams to each other early (rule: streams before an election).
 //!
 //! Any message may be lost, and so are those on a stream that has ended. The host tells the core when the next bulk stream
 //! is open ([`raft_core::Input::Connected`]), and the core sends them again.

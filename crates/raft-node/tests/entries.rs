@@ -2,7 +2,7 @@
 //! peers do nothing but what the test says.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +99,7 @@ struct Bench {
     answers: Vec<Answer>,
     waiting: usize,
     knocks: usize,
+    opened: Vec<BTreeSet<NodeId>>,
 }
 
 impl Bench {
@@ -145,6 +146,7 @@ impl Bench {
             answers: Vec::new(),
             waiting: 0,
             knocks: 0,
+            opened: Vec::new(),
         }
     }
 
@@ -193,6 +195,7 @@ impl Bench {
                 Action::Wait { .. } => self.waiting += 1,
                 Action::Answer(_, answer) => self.answers.push(answer),
                 Action::Knock => self.knocks += 1,
+                Action::OpenStreams(nodes) => self.opened.push(nodes),
                 _ => {}
             }
         }
@@ -385,4 +388,37 @@ fn who_is_left_alone_asks_now_and_then() {
         bench.round(Vec::new());
     }
     assert_eq!(bench.knocks, 2);
+}
+
+#[test]
+fn a_voter_connects_to_the_others_when_a_peer_connects() {
+    let opened = |voters: &[u128], challenged| {
+        let mut bench = Bench::new(voters);
+        bench.hear(Input::Hello {
+            peer: NodeId(2),
+            boot: 1,
+            term: 1,
+            durable_index: 1,
+            challenged,
+        });
+        bench.round(Vec::new());
+        bench.round(Vec::new());
+        bench.opened
+    };
+    let others = BTreeSet::from([NodeId(2), NodeId(3)]);
+    assert_eq!(opened(&[1, 2, 3], None), [others], "only once");
+    assert_eq!(opened(&[2, 3], None), [], "it has no vote");
+    assert_eq!(opened(&[1, 2, 3], Some(1)), [], "an answer is no stream");
+}
+
+#[test]
+fn a_voter_connects_to_the_others_when_the_members_change() {
+    let mut bench = Bench::new_leader();
+    bench.round(Vec::new());
+    assert_eq!(bench.opened, []);
+    // That commits its first configuration.
+    bench.ack(2);
+    bench.round(Vec::new());
+    bench.round(Vec::new());
+    assert_eq!(bench.opened, [BTreeSet::from([NodeId(2), NodeId(3)])]);
 }

@@ -41,6 +41,35 @@ fn the_leader_is_killed_and_writes_go_on_and_the_dead_node_catches_up() {
 }
 
 #[test]
+fn followers_are_connected_before_any_election() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_LOG_LEVEL", "info,raft=debug");
+    cluster.set("LEEKY_ELECT_TIMEOUT_MIN", "4000");
+    cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "5000");
+    let mut cluster = cluster.running(3);
+    let leader = cluster.wait_for_voters(3, SOON);
+    let [one, other] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let streams = |cluster: &Cluster| {
+        [(one, other), (other, one)].map(|(from, to)| {
+            let log = cluster.log(to, Process::Raft);
+            let begins = |line: &&str| {
+                line.contains(&format!("stream Small from n{from} ")) && line.contains("began")
+            };
+            log.lines().filter(begins).count()
+        })
+    };
+    let before = cluster.eventually("both have connected", SOON, |cluster| {
+        Some(streams(cluster)).filter(|it| !it.contains(&0))
+    });
+    cluster.kill(one);
+    cluster.start(one);
+    cluster.eventually("both have connected again", SOON, |cluster| {
+        let now = streams(cluster);
+        (now[0] > before[0] && now[1] > before[1]).then_some(())
+    });
+}
+
+#[test]
 fn a_write_through_any_node_reaches_the_leader_and_is_read_from_any_node() {
     let cluster = Cluster::started(3, 3);
     for number in cluster.numbers() {

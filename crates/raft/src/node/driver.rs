@@ -477,6 +477,7 @@ impl Driver {
                 }
             }
             Action::Knock => self.check_own_membership(),
+            Action::OpenStreams(nodes) => self.links.open_small_streams(&nodes),
         }
     }
 
@@ -490,7 +491,7 @@ impl Driver {
             asked.extend(self.raft.named_by_refusals().take(MAX_DISCOVERED));
             asked.extend(known.into_iter().take(MAX_DISCOVERED));
         }
-        self.links.knock(&asked);
+        self.links.open_small_streams(&asked);
     }
 
     /// Carries out one effect of the Raft core: a write, a message, a read from the disk, a question to a peer, or the end of the

@@ -109,7 +109,7 @@ impl Links {
     }
 
     /// Opens the small stream to each of these nodes. One that no longer knows this node refuses its Hello.
-    pub fn knock(&mut self, nodes: &BTreeSet<NodeId>) {
+    pub fn open_small_streams(&mut self, nodes: &BTreeSet<NodeId>) {
         for peer in nodes {
             self.open(*peer, StreamKind::Small);
         }

@@ -140,6 +140,8 @@ impl PeerService {
         let inbound = &self.shared.inbound;
         // Each peer has one stream of each kind. `replaced` resolves when it opens a newer one.
         let (serial, mut replaced) = inbound.register(peer, kind, &hello, cluster, is_voter)?;
+        let name = self.shared.name_of(peer);
+        say!(debug, "RPC", "stream {kind:?} from {name} ({peer}) began");
         self.shared.send_to_core(hello_for_core).await;
         let mut stopping = self.shared.stopping.subscribe();
         let mut allows_plain_text = self.shared.hears_plain_text.subscribe();

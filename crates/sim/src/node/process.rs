@@ -459,6 +459,7 @@ impl Process {
                 }
             }
             Action::Knock => self.ask_whether_member(env),
+            Action::OpenStreams(nodes) => self.open_small_streams(env, nodes),
         }
     }
 
@@ -494,7 +495,11 @@ impl Process {
             asked.extend(self.raft.named_by_refusals());
             asked.extend(env.known.iter().copied());
         }
-        for node in asked {
+        self.open_small_streams(env, asked);
+    }
+
+    fn open_small_streams(&mut self, env: &mut NodeEnv, nodes: BTreeSet<NodeId>) {
+        for node in nodes {
             if address_of(node) != env.address {
                 self.open_stream(env, node, StreamKind::Small);
             }
