@@ -317,7 +317,7 @@ impl<'a> ClusterView<'a> {
         let idle = self.voters().filter(|it| it.is_idle && it.lives);
         let names = listed(idle.map(|it| display_name(it.node)).collect());
         let what = format!("no write can count on {names}, which stores no new entries");
-        let advice = "look at its alarms and its log, and at those of the leader. Until it stores them, restart no other node";
+        let advice = "look at its alarms and its log, and at those of the leader. If streams time out there, check the MTU. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 

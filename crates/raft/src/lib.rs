@@ -106,6 +106,7 @@ mod node {
 mod peers {
     pub mod asked_back;
     pub mod discover;
+    pub mod firewalls;
     pub mod service;
     pub mod stopping;
 }

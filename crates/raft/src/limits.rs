@@ -71,9 +71,15 @@ pub const SECURE_PROBE_DEADLINE: Duration = Duration::from_millis(100);
 /// tries again every second, and so does a node without a leader. Others may never speak to that node again.
 pub const BRIEF_ALARM: Duration = Duration::from_secs(10);
 
+/// How often a voter tries whether it can connect to the other voters.
+pub const FIREWALL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// If that fails so many times in a row, there is an alarm. By then gossip would have noticed a machine that is off.
+pub const FIREWALL_ROUNDS: u32 = 3;
+
 // ---- the search for nodes and clusters ----
 
-/// The name of an introducer must resolve within this time.
+/// How long a node waits for the name of an introducer. A later answer counts in the next round: see [`wire::names`].
 pub const LOOKUP_DEADLINE: Duration = Duration::from_millis(500);
 
 /// A node has so long to find out whether a majority follows its leader. That takes a round trip to the leader, and one from there to
@@ -252,8 +258,8 @@ pub const SESSION_SWEEP_PAUSE: Duration = Duration::from_millis(50);
 pub const END_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Each node compares its state machine with those of the voters this often, if anything was applied (rule: deviating
-/// state). With the next two times, and one second until the next milestone, a difference is found within 4 s. The search for
-/// the first entry that differs mostly takes some milliseconds more.
+/// state). With [`COMPARE_DELAY`], the question itself, and one second until the next milestone, a difference is found within 4 s.
+/// The search for the first entry that differs mostly takes some milliseconds more.
 pub const COMPARE_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A node that could not write down its quarantine tries again after this time.

@@ -46,7 +46,7 @@ use crate::node::disk::Disk;
 use crate::node::driver::{Driver, Parts};
 use crate::out_of_service::{joining, lost_log, repair, taken_out};
 use crate::peers::service::PeerService;
-use crate::peers::stopping;
+use crate::peers::{firewalls, stopping};
 use crate::reports::http;
 use crate::say;
 use crate::shared::inbox::Ask;
@@ -585,6 +585,8 @@ fn spawn_tasks(
         "the comparison of outcomes",
         wire::task::spawn(comparison.run()),
     );
+    let firewalls = firewalls::run(shared.clone(), view.clone());
+    guard("the check for firewalls", wire::task::spawn(firewalls));
     // Looks for other clusters among the known addresses.
     let others = other_clusters::run(shared.clone(), view.clone());
     guard("the watch for other clusters", wire::task::spawn(others));

@@ -96,6 +96,29 @@ fn two_of_five_are_stopped_and_go_on_as_if_nothing_had_been() {
 }
 
 #[test]
+fn a_firewall_between_two_followers_raises_an_alarm_while_it_stands() {
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "partitions::a_firewall_between_two_followers_raises_an_alarm_while_it_stands",
+        );
+    }
+    let cluster = Cluster::with_steady_leader();
+    let leader = cluster.wait_for_voters(3, PATIENCE);
+    let [one, other] = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let alarms = |number| Some(cluster.status(number)?.alarms.concat());
+    let cut = Cut::between(&[cluster.node(one).ip], &[cluster.node(other).ip], 6004);
+    let sentence = format!("cannot connect to n{other} at {}", cluster.address(other));
+    cluster.eventually("an alarm", PATIENCE, |_| {
+        alarms(one)?.contains(&sentence).then_some(())
+    });
+    assert!(!alarms(leader).unwrap().contains("cannot connect"));
+    cut.heal(6004);
+    cluster.eventually("the alarm ends", PATIENCE, |_| {
+        (!alarms(one)?.contains("cannot connect")).then_some(())
+    });
+}
+
+#[test]
 fn two_of_five_are_cut_off_by_the_network_and_run_on() {
     if !namespace::is_inside() {
         return namespace::run_inside(

@@ -55,6 +55,8 @@ pub struct Replication {
 /// A store that takes the pieces of a part.
 struct Target {
     store: u64,
+    /// What people call its node.
+    name: String,
     pieces: mpsc::Sender<Bytes>,
     /// The task that sends them. Abort it to leave the store out: if its pieces only end, a healthy store fails, and is blamed.
     task: AbortHandle,
@@ -81,6 +83,7 @@ impl Replication {
             let task = answers.spawn(copy.map(move |answer| (store, answer)));
             targets.push(Target {
                 store,
+                name: to.node.clone(),
                 pieces,
                 task,
             });
@@ -126,7 +129,7 @@ impl Replication {
         if sent.is_err() {
             target.task.abort();
             if !is_spare {
-                tracing::warn!("store {store:016x} has delayed an upload for {pause:?}");
+                tracing::warn!("{} has delayed an upload for {pause:?}", target.name);
                 self.node.note_failure(store);
             }
         }

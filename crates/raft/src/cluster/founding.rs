@@ -120,7 +120,9 @@ impl FoundingFacts {
             return FoundingStep::Joining;
         }
         if !self.is_first_introducer {
-            return FoundingStep::Wait("only the first introducer of the list may found a cluster");
+            return FoundingStep::Wait(
+                "only the first introducer of the list may found a cluster. If that is another address of this machine, set AdvertiseIp to it",
+            );
         }
         let Some(seen_at) = self.empty_node_seen_at else {
             return FoundingStep::Wait(

@@ -41,7 +41,7 @@ pub type Address = usize;
 pub const MAX_WAITING_EVENTS: usize = 200_000;
 
 /// If data is under way and the other end of a connection does not answer for this time, the connection ends.
-const UNACKNOWLEDGED: Micros = 3_000_000;
+const UNACKNOWLEDGED: Micros = 4_000_000;
 
 /// If a connection cannot be opened within this time, it fails.
 const CONNECT_DEADLINE: Micros = 1_000_000;

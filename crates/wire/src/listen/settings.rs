@@ -27,8 +27,9 @@ pub const BODY_STOPPED: &str =
 pub const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 
 /// The kernel gives up a connection whose data is not acknowledged for this long. So after a network failure a
-/// new connection is tried soon, instead of waiting until the old one sends again.
-pub const UNACKNOWLEDGED: Duration = Duration::from_secs(3);
+/// new connection is tried soon, instead of waiting until the old one sends again. With `net.ipv4.tcp_mtu_probing=1`,
+/// Linux tries smaller packets after a little more than 3 s, so this must be longer.
+pub const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
 
 /// A caller over HTTP/1 may stop reading for so long, as a program does that was stopped with Ctrl-Z, or that writes to a
 /// slow terminal. To the kernel such a caller looks like one that does not acknowledge, so [`UNACKNOWLEDGED`] would end its
