@@ -58,6 +58,9 @@ pub mod check;
 /// For the programs of this project: nobody else may rely on it.
 #[doc(hidden)]
 pub mod shell_files;
+/// For the programs of this project: nobody else may rely on it.
+#[doc(hidden)]
+pub mod signals;
 mod special_files;
 pub mod verbs;
 

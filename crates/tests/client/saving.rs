@@ -1,12 +1,15 @@
 //! Tests saving snapshots from fake nodes that break off, and inspecting the files.
 
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::fake::{self, CLUSTER, Fake, OTHER_CLUSTER, refusal, run};
 use raft_client::exit_codes::ExitCode;
 use raft_core::{ClusterId, Configuration, NodeId, Position, SessionTable, SnapshotMeta};
 use raft_disk::{SimDisk, SnapshotOptions, SnapshotStore};
+use rustix::process::{Pid, Signal, kill_process};
 use tonic::Status;
 use wire::raft::{ErrorKind, SnapshotPart};
 
@@ -147,6 +150,25 @@ async fn the_end_of_the_time_hides_no_reason() {
     assert_eq!(node.node.saved.lock().unwrap().len(), 2);
     ran.assert_says("no more came in time");
     ran.assert_says("the disk is gone");
+}
+
+/// Otherwise a job with dated names under `timeout` would leave a large file at each failure.
+#[tokio::test]
+async fn a_save_that_is_told_to_end_leaves_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    // It accepts a connection, and says nothing.
+    let node = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut save = fake::raft_client(&node.local_addr().unwrap().to_string());
+    save.args(["--timeout", "60s", "snapshot", "save"]);
+    let mut save = save.arg(folder.path().join("saved")).spawn().unwrap();
+    let called = tokio::time::timeout(Duration::from_secs(60), node.accept()).await;
+    let _connection = called.unwrap();
+    assert_eq!(names(folder.path()), ["saved.part"]);
+    let pid = Pid::from_raw(save.id().unwrap() as i32).unwrap();
+    kill_process(pid, Signal::TERM).unwrap();
+    let ended = save.wait().await.unwrap();
+    assert_eq!(ended.signal(), Some(Signal::TERM.as_raw()));
+    assert_eq!(names(folder.path()), [""; 0]);
 }
 
 #[tokio::test]

@@ -3,21 +3,21 @@
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, Method, Response, StatusCode};
 use futures_util::StreamExt as _;
 use raft_client::is_special_file;
+use raft_client::signals::remove_at_signal;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, getxattr};
-use signal_hook::low_level::emulate_default_handler;
 use tokio::fs::{self, File};
 use tokio::{io::AsyncWriteExt as _, time::timeout};
 
 use super::remote::{Remote, SILENCE, expect, split_name};
 use super::retry::{retry, retry_idempotent};
-use super::transfer::{Progress, ending_signals, show_progress, standard_stream, unfinished};
+use super::transfer::{Progress, show_progress, standard_stream, unfinished};
 use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX, Sum};
 
 /// The limit of Linux.
@@ -83,18 +83,6 @@ pub async fn run(s3: &Remote, remote: &str, local: &Path) -> Result<()> {
         let _ = fs::remove_file(&unfinished).await;
     }
     written.with_context(not_written)
-}
-
-/// Removes a file when the process is told to end. The signal still ends the process: only then does Ctrl-C stop a loop of the shell.
-fn remove_at_signal(file: PathBuf) -> io::Result<()> {
-    let mut signals = ending_signals()?;
-    std::thread::spawn(move || {
-        for signal in &mut signals {
-            let _ = std::fs::remove_file(&file);
-            let _ = emulate_default_handler(signal);
-        }
-    });
-    Ok(())
 }
 
 /// Writes a download to the new file `unfinished`, which then gets the name, owner and permissions of `local`.

@@ -13,13 +13,14 @@ use axum::http::{Method, Response, StatusCode, request::Builder};
 use bytes::Bytes;
 use defish_core::limits::{FILE_BYTES, LEAST_PART_BYTES, PART_BYTES, PARTS};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use raft_client::signals::{emulate_default_handler, ending_signals};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::{fs::File, time::timeout};
 use wire::task::spawn_blocking;
 
 use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
 use super::retry::{Temporary, retry, retry_idempotent};
-use super::transfer::{Progress, ending_signals, standard_stream};
+use super::transfer::{Progress, standard_stream};
 use crate::locked;
 
 /// How much of a file is read and sent at once.
@@ -111,7 +112,7 @@ impl Put {
         if let Some(signal) = signal.or_else(|| interruption.now_or_never()?.ok()?) {
             output::complain(format_args!("{error:#}"));
             output::flush();
-            signal_hook::low_level::emulate_default_handler(signal)?;
+            emulate_default_handler(signal)?;
         }
         Err(error)
     }

@@ -1,12 +1,10 @@
-//! What commands share that move files: their progress, the standard streams, signals, and names for unfinished files.
+//! What commands share that move files: their progress, the standard streams, and names for unfinished files.
 
 use std::io::{self, IsTerminal as _, Write as _, stderr};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
-use signal_hook::iterator::Signals;
 use tokio::fs::File;
 
 /// Takes the place of what a terminal was shown before; empty: clears it. Other readers need no progress.
@@ -77,15 +75,6 @@ pub fn standard_stream(
     let is_meant = local == "-" || names.iter().any(|it| local == *it);
     let stream = is_meant.then(|| stream.as_fd().try_clone_to_owned());
     Ok(stream.transpose()?.map(|it| File::from_std(it.into())))
-}
-
-/// Catches the signals that tell this process to end: Ctrl-C, `kill`, and a terminal that closes. Those that it was told to ignore, as
-/// by `nohup`, stay ignored.
-pub fn ending_signals() -> io::Result<Signals> {
-    // If the system does not say, `nohup` may have been used.
-    let is_heeded = |it: &Signal| !wire::ignores_signal(*it).unwrap_or(*it == Signal::HUP);
-    let signals = [Signal::HUP, Signal::INT, Signal::TERM].into_iter();
-    Signals::new(signals.filter(is_heeded).map(Signal::as_raw))
 }
 
 /// The name that a file has until it is whole. It is random, because several processes may write a file with the same name. A long

@@ -12,6 +12,7 @@ use raft_disk::{RealDisk, Saving, SnapshotInfo, SnapshotReader};
 use serde::Serialize;
 
 use super::{data_directory::give_files_to_node, output::Output};
+use crate::signals::remove_at_signal;
 use crate::{Client, ClientError, is_special_file};
 
 /// Saves the replicated state to a file, checks such a file, or begins a new cluster with it
@@ -141,7 +142,7 @@ impl Save {
     }
 }
 
-/// Begins a file that only its owner may read: it will have everything that the cluster knows.
+/// Begins a file that only its owner may read: it will have everything that the cluster knows. Ctrl-C removes it.
 fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
     // The snapshot would take the name of a device or a pipe, whose reader would get nothing.
     if force && is_special_file(file) {
@@ -154,6 +155,7 @@ fn begin_private(file: &Path, force: bool) -> Result<Saving, ClientError> {
     // One that an earlier attempt has left is used again, and is empty now.
     let part = saving.temporary_path();
     std::fs::set_permissions(part, Permissions::from_mode(0o600))
+        .and_then(|()| remove_at_signal(part.to_owned()))
         .map_err(|error| ClientError::Io(format!("{}: {error}", part.display())))?;
     Ok(saving)
 }
