@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::handle::DriverHandle;
 use crate::own_address::OwnAddress;
 
-/// A name that takes longer to resolve is skipped until the next round.
+/// How long a round waits for a name. A later answer counts in the next round: see [`wire::names`].
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between rounds while no member has answered, at first and later.
 const SEEKING_PAUSE: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use crate::canonical::Renamed;
 use crate::configuration::Configuration;
 use crate::dice::Dice;
 use crate::durable::{HardState, Persisted, Recovered, SnapshotMeta, Write};
-use crate::election::{Campaign, Following, LATE_FACTOR, Succession};
+use crate::election::{Campaign, Following, Succession};
 use crate::entry::{Entry, Payload};
 use crate::fitness::{HandOvers, Program};
 use crate::formats::{Format, OLDEST_FORMAT};
@@ -1007,7 +1007,7 @@ impl Raft {
         // Rule: sick disk. A node with a sick disk lets the others go first, but does campaign. So does a voter
         // that is about to be removed.
         match (self.disk.sick && !test_injects_bug!(SickInNoHurry)) || self.is_last_resort() {
-            true => timeout * LATE_FACTOR,
+            true => timeout * 4,
             false => timeout,
         }
     }
