@@ -15,8 +15,8 @@ use crate::io::{Effect, Event};
 use crate::message::{Message, RequestVote, RequestVoteReply};
 use crate::raft::{Raft, Role};
 
-/// A node that lets the others go first waits so many times as long before it campaigns.
-pub(crate) const LATE_FACTOR: u32 = 4;
+/// A node that lets the others go first gives them the time for so many elections.
+const ELECTIONS_OF_OTHERS: u32 = 3;
 
 /// Between the turns of two nodes in the order of succession (rule: order of succession).
 const TURN_DELAY: Duration = Duration::from_millis(20);
@@ -180,9 +180,10 @@ impl Raft {
         self.succession.election_deadline = self.now + wait;
     }
 
-    /// Delays the next campaign of this node by as much as a sick disk would.
+    /// Delays the next campaign of this node until the others have had their turns.
     pub(crate) fn let_others_campaign_first(&mut self) {
-        self.succession.election_deadline = self.now + self.options.elect_timeout_min * LATE_FACTOR;
+        let wait = self.options.elect_timeout_max * ELECTIONS_OF_OTHERS;
+        self.succession.election_deadline = self.now + wait;
     }
 
     /// When this node must look at its election timers again: the earliest of the ordinary timeout, a hinted

@@ -373,14 +373,14 @@ impl Raft {
         })
     }
 
-    /// Whether the entries of this leader reach no majority, and the other voters could elect a leader without it (rule: entries that
-    /// do not arrive).
+    /// Whether the entries of this leader reach no majority, while other voters that are a majority by themselves answer, and can store
+    /// entries (rule: entries that do not arrive).
     fn blocks_writes(&self) -> bool {
         let Some(leading) = self.leading() else {
             return false;
         };
         let heard = |node| leading.progress.get(&node).filter(|it| !self.is_away(it));
-        let is_blocked = |peer: &Progress| peer.is_blocked(&self.options);
+        let is_blocked = |peer: &Progress| peer.is_blocked(&self.options, self.now);
         let can_store = |peer: &Progress| !peer.health.disk_sick && !peer.health.log_full;
         leading.progress.values().any(is_blocked)
             && !self.majority_of(|node| {

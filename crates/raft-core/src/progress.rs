@@ -1,6 +1,7 @@
 //! How far one peer has come, and what may be sent to it (§5.3).
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::formats::{Format, OLDEST_FORMAT};
 use crate::ids::{Index, Time};
@@ -12,8 +13,15 @@ use crate::options::Options;
 /// times.
 const MAX_DOUBLINGS: u32 = 4;
 
-/// See [`Progress::is_blocked`]. The time, in multiples of `elect_timeout_max`.
+/// A peer is blocked when so many streams in a row have brought it no entry. The first may be that of a new leader, and one more may
+/// have been opened for a new certificate.
+const BLOCKED_STREAMS: u32 = 3;
+
+/// These streams must span so many times `elect_timeout_max`. Quick resets do not count: the peer may still be writing what has come.
 const BLOCKED_TIMEOUTS: u32 = 2;
+
+/// After a stream that has lasted so long, the earlier ones no longer count. One whose packets are lost ends much sooner.
+const LASTING_STREAM: Duration = Duration::from_secs(20);
 
 /// The leader's view of one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -49,8 +57,18 @@ pub(crate) struct Progress {
     pub(crate) caught_up_since: Option<Time>,
     /// Since when the peer says that its log is full, lacks entries, and has acknowledged no new one.
     pub(crate) full_since: Option<Time>,
-    /// When the first and the last stream to the peer was opened since it lacks entries, and has acknowledged no new one.
-    futile_streams: Option<(Time, Time)>,
+    futile_streams: Option<FutileStreams>,
+}
+
+/// Streams that were opened to a peer, one after the other, and have brought it none of the entries that it lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct FutileStreams {
+    /// How many. Counting stops at [`BLOCKED_STREAMS`].
+    count: u32,
+    /// When the first was opened.
+    first: Time,
+    /// When the latest was opened.
+    latest: Time,
 }
 
 /// Whether the leader knows where the peer's log joins its own.
@@ -131,9 +149,9 @@ impl Progress {
         change(&mut self.last_progress);
         self.caught_up_since.iter_mut().for_each(&mut *change);
         self.full_since.iter_mut().for_each(&mut *change);
-        if let Some((first, last)) = &mut self.futile_streams {
-            change(first);
-            change(last);
+        if let Some(streams) = &mut self.futile_streams {
+            change(&mut streams.first);
+            change(&mut streams.latest);
         }
         if let Mode::Probe {
             awaiting: Some(since),
@@ -146,17 +164,27 @@ impl Progress {
 
     /// A new stream to the peer was opened. `last` is the end of the leader's log.
     pub(crate) fn note_new_stream(&mut self, last: Index, now: Time) {
-        if self.match_index < last {
-            self.futile_streams.get_or_insert((now, now)).1 = now;
-        }
+        let earlier = self.recent_futile_streams(now);
+        self.futile_streams = (self.match_index < last).then(|| FutileStreams {
+            count: earlier.map_or(1, |it| BLOCKED_STREAMS.min(it.count + 1)),
+            first: earlier.map_or(now, |it| it.first),
+            latest: now,
+        });
     }
 
-    /// Whether the streams to the peer have been breaking for some time, and none has brought it an entry (rule: entries that do not
-    /// arrive). A slow link or disk does not break a stream.
-    pub(crate) fn is_blocked(&self, options: &Options) -> bool {
-        let patience = options.elect_timeout_max * BLOCKED_TIMEOUTS;
-        let streams = self.futile_streams;
-        streams.is_some_and(|(first, last)| last.since(first) >= patience)
+    fn recent_futile_streams(&self, now: Time) -> Option<FutileStreams> {
+        // A peer that pulls a snapshot acknowledges nothing, however good its streams are.
+        let is_recent = |it: &FutileStreams| now.since(it.latest) < LASTING_STREAM;
+        self.futile_streams
+            .filter(is_recent)
+            .filter(|_| self.pulling.is_none())
+    }
+
+    /// Whether the streams to the peer break again and again before they bring it an entry (rule: entries that do not arrive).
+    pub(crate) fn is_blocked(&self, options: &Options, now: Time) -> bool {
+        let span = options.elect_timeout_max * BLOCKED_TIMEOUTS;
+        let streams = self.recent_futile_streams(now);
+        streams.is_some_and(|it| it.count == BLOCKED_STREAMS && it.latest.since(it.first) >= span)
     }
 
     /// Messages to the peer may be lost: ask again where the logs agree.

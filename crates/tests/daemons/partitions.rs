@@ -119,6 +119,23 @@ fn a_firewall_between_two_followers_raises_an_alarm_while_it_stands() {
 }
 
 #[test]
+fn writes_go_on_when_the_network_of_the_leader_loses_large_packets() {
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "partitions::writes_go_on_when_the_network_of_the_leader_loses_large_packets",
+        );
+    }
+    let cluster = Cluster::started(3, 3);
+    let leader = cluster.wait_for_voters(3, PATIENCE);
+    let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
+    let ip = |number| cluster.node(number).ip;
+    let _cut = Cut::of_packets_from(1400, &[ip(leader)], &others.map(ip));
+    let large = "x".repeat(3000);
+    cluster.says(&["--timeout", "60s", "PUT", "large", &large]);
+    cluster.wait_for_leader(&others, Some(leader), PATIENCE);
+}
+
+#[test]
 fn two_of_five_are_cut_off_by_the_network_and_run_on() {
     if !namespace::is_inside() {
         return namespace::run_inside(

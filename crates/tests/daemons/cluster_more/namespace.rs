@@ -44,7 +44,7 @@ pub fn run_inside(test: &str) {
 
 fn offers_all(way: &[&str]) -> bool {
     let cut = Firewall::ALL
-        .map(|firewall| firewall.command(&probe(), &probe()))
+        .map(|firewall| firewall.command(&probe(), &probe(), 0))
         .join(" || ");
     let script = format!("ip link set lo up && {{ {cut}; }}");
     let mut command = Command::new("unshare");
@@ -68,8 +68,9 @@ enum Firewall {
 impl Firewall {
     const ALL: [Firewall; 2] = [Firewall::Nft, Firewall::Iptables];
 
-    /// Drops what arrives from one side at the other, in both directions: silence, no refusal.
-    fn command(self, one: &[Ipv4Addr], other: &[Ipv4Addr]) -> String {
+    /// Drops what arrives from one side at the other, in both directions: silence, no refusal. Only packets of at least `bytes` are
+    /// dropped.
+    fn command(self, one: &[Ipv4Addr], other: &[Ipv4Addr], bytes: u16) -> String {
         let list = |side: &[Ipv4Addr]| {
             side.iter()
                 .map(Ipv4Addr::to_string)
@@ -80,12 +81,12 @@ impl Firewall {
         match self {
             Firewall::Nft => format!(
                 "nft 'table ip cut {{ chain input {{ type filter hook input priority 0; \
-                 ip saddr {{ {one} }} ip daddr {{ {other} }} drop; \
-                 ip saddr {{ {other} }} ip daddr {{ {one} }} drop; }}; }}'"
+                 ip saddr {{ {one} }} ip daddr {{ {other} }} meta length >= {bytes} drop; \
+                 ip saddr {{ {other} }} ip daddr {{ {one} }} meta length >= {bytes} drop; }}; }}'"
             ),
             Firewall::Iptables => format!(
-                "{{ iptables -w -A INPUT -s {one} -d {other} -j DROP && \
-                 iptables -w -A INPUT -s {other} -d {one} -j DROP; }}"
+                "{{ iptables -w -A INPUT -s {one} -d {other} -m length --length {bytes}:65535 -j DROP && \
+                 iptables -w -A INPUT -s {other} -d {one} -m length --length {bytes}:65535 -j DROP; }}"
             ),
         }
     }
@@ -101,19 +102,24 @@ pub struct Cut {
 impl Cut {
     /// Cuts. Both addresses must listen on `port`: that the cut is real is checked.
     pub fn between(one: &[Ipv4Addr], other: &[Ipv4Addr], port: u16) -> Cut {
-        assert!(is_inside(), "only a namespace of the test's own is cut");
         assert!(reaches(one[0], other[0], port), "there is nothing to cut");
+        let cut = Cut::of_packets_from(0, one, other);
+        assert!(!reaches(cut.one, cut.other, port) && !reaches(cut.other, cut.one, port));
+        cut
+    }
+
+    /// Drops only the packets of at least so many `bytes`, as a network with a wrong MTU does.
+    pub fn of_packets_from(bytes: u16, one: &[Ipv4Addr], other: &[Ipv4Addr]) -> Cut {
+        assert!(is_inside(), "only a namespace of the test's own is cut");
         let firewall = Firewall::ALL
             .into_iter()
-            .find(|firewall| shell(&firewall.command(one, other)))
+            .find(|firewall| shell(&firewall.command(one, other, bytes)))
             .expect("one of them worked when the namespace was tried");
-        let cut = Cut {
+        Cut {
             firewall,
             one: one[0],
             other: other[0],
-        };
-        assert!(!reaches(cut.one, cut.other, port) && !reaches(cut.other, cut.one, port));
-        cut
+        }
     }
 
     /// Ends it.

@@ -388,7 +388,7 @@ fn check_quorum_takes_the_role() {
 
 /// A leader with an entry that nobody has. Each second, the followers in `heard` answer heartbeats, and then `happens` is called. Returns
 /// the leader when it has stepped down, or after a minute.
-fn leader_with_new_entry(heard: &[u64], happens: impl Fn(&mut One)) -> One {
+fn leader_with_new_entry(heard: &[u64], mut happens: impl FnMut(&mut One)) -> One {
     let mut one = One::leader(1, &[1, 2, 3], &[1]);
     one.put("large");
     let (term, end) = (one.raft.term(), one.now + milliseconds(60_000));
@@ -452,6 +452,26 @@ fn a_leader_stays_if_entries_arrive_or_nobody_could_succeed_it() {
         }
         reconnect(one, &[2, 3]);
     }));
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn a_few_new_streams_block_nobody() {
+    // New streams are opened in these seconds.
+    let stays = |seconds: &[u32]| {
+        let mut second = 0;
+        let one = leader_with_new_entry(&[2, 3], |one| {
+            second += 1;
+            for _ in seconds.iter().filter(|it| **it == second) {
+                reconnect(one, &[2, 3]);
+            }
+        });
+        one.raft.role() == RoleName::Leader
+    };
+    assert!(stays(&[1, 9]), "a new leader, and a new certificate");
+    assert!(stays(&[1, 1, 2, 2]), "quick resets");
+    assert!(stays(&[1, 2, 30, 31, 55]), "some streams have lasted");
+    assert!(!stays(&[1, 5, 9]));
 }
 
 /// Rule: cold start. After a start, a pre-vote within 150 ms; and who has heard no leader since its start
