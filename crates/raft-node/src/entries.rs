@@ -433,7 +433,7 @@ impl<C: Callers> Entries<C> {
         if !std::mem::take(&mut self.has_new_stream) && !has_changed {
             return;
         }
-        let mut others = self.raft.configuration().1.voters.clone();
+        let mut others = self.raft.configuration().1.all_voters();
         if others.remove(&self.raft.id()) {
             self.actions.push_back(Action::OpenStreams(others));
         }

@@ -74,6 +74,9 @@ pub const BRIEF_ALARM: Duration = Duration::from_secs(10);
 /// How often a voter tries whether it can connect to the other voters.
 pub const FIREWALL_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Each attempt may take so long. In this time Linux sends its first packet at least three times, so a lossy link passes.
+pub const FIREWALL_DEADLINE: Duration = Duration::from_secs(4);
+
 /// If that fails so many times in a row, there is an alarm. By then gossip would have noticed a machine that is off.
 pub const FIREWALL_ROUNDS: u32 = 3;
 

@@ -102,7 +102,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
                 let is_its_new_store = |it: &StoreHealth| it.node == *name && !it.is_leaving;
                 if health.stores.iter().any(is_its_new_store) {
                     tell_once(format!(
-                        "{node} has a new store, which takes files. If that is to leave, too, run this command again"
+                        "{name} has a new store, which takes files. If that is to leave, too, run `defish leave {name}` again"
                     ));
                 }
                 let counts = index.query::<Index>(Question::Status(())).await;

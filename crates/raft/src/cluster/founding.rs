@@ -121,7 +121,7 @@ impl FoundingFacts {
         }
         if !self.is_first_introducer {
             return FoundingStep::Wait(
-                "only the first introducer of the list may found a cluster. If that is another address of this machine, set AdvertiseIp to it",
+                "only the first introducer of the list may found a cluster. If this machine has the first address of the list, set AdvertiseIp to that address",
             );
         }
         let Some(seen_at) = self.empty_node_seen_at else {

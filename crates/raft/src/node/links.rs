@@ -93,10 +93,14 @@ impl Links {
         self.encoded.clear();
         let renewals = self.shared.renewals();
         if std::mem::replace(&mut self.renewals, renewals) != renewals {
+            let open = Vec::from_iter(self.streams.all_open().map(|(peer, kind, _)| (peer, kind)));
             for mut task in self.close() {
                 task.detach_all();
             }
             self.keep(self.streams.kept.clone());
+            for (peer, _) in open.into_iter().filter(|it| it.1 == StreamKind::Small) {
+                self.open(peer, StreamKind::Small);
+            }
         }
     }
 
@@ -108,7 +112,7 @@ impl Links {
         self.streams.kept = members;
     }
 
-    /// Opens the small stream to each of these nodes. One that no longer knows this node refuses its Hello.
+    /// Opens the small stream to each of these nodes, unless it is open.
     pub fn open_small_streams(&mut self, nodes: &BTreeSet<NodeId>) {
         for peer in nodes {
             self.open(*peer, StreamKind::Small);

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable, PermissionDenied, TimedOut};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -12,8 +13,8 @@ use raft_core::NodeId;
 use tokio::sync::watch;
 
 use crate::cluster::membership::MemberView;
-use crate::limits::{CONNECT_DEADLINE, FIREWALL_INTERVAL, FIREWALL_ROUNDS, MAX_DISCOVERED};
-use crate::net::dial_any;
+use crate::limits::{FIREWALL_DEADLINE, FIREWALL_INTERVAL, FIREWALL_ROUNDS, MAX_DISCOVERED};
+use crate::net::dial;
 use crate::shared::DaemonState;
 
 /// Runs as long as the daemon.
@@ -39,8 +40,7 @@ pub async fn run(shared: Arc<DaemonState>, view: watch::Receiver<Arc<MemberView>
         let names = Vec::from_iter(nodes.map(|it| format!("{} at {}", it.name, it.address)));
         let sentence = (!names.is_empty()).then(|| {
             format!(
-                "{} cannot connect to {}, although gossip hears of it: open that TCP port between all nodes. Otherwise an election \
-                 may fail",
+                "{} cannot connect to {} by TCP, although gossip arrives: open that port between all nodes",
                 shared.config.name,
                 names.join(", ")
             )
@@ -66,14 +66,20 @@ fn nodes_to_reach(shared: &DaemonState, view: &MemberView) -> Vec<NodeId> {
     others.take(MAX_DISCOVERED).collect()
 }
 
-/// Whether the network keeps a connection from a node. If its machine refuses one, only its daemon is away.
+/// Whether the network blocks connections to a node. A refusal does not count: it can come from a firewall, but mostly the daemon of
+/// that node is away.
 async fn is_blocked(shared: &DaemonState, node: NodeId) -> bool {
     let addresses = shared.addresses.all_of(node);
-    let dialed = dial_any(&addresses, shared.config.bind_ip, CONNECT_DEADLINE).await;
-    dialed.is_err_and(|error| {
-        matches!(
-            error.kind(),
-            TimedOut | HostUnreachable | NetworkUnreachable | PermissionDenied
-        )
-    })
+    let is_blocked = |address: SocketAddr| async move {
+        let dialed = dial(address, shared.config.bind_ip, FIREWALL_DEADLINE).await;
+        let kinds = [
+            TimedOut,
+            HostUnreachable,
+            NetworkUnreachable,
+            PermissionDenied,
+        ];
+        dialed.is_err_and(|error| kinds.contains(&error.kind()))
+    };
+    let results = join_all(addresses.into_iter().map(is_blocked)).await;
+    !results.is_empty() && !results.contains(&false)
 }
