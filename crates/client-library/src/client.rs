@@ -389,6 +389,10 @@ impl Client {
                 // An earlier attempt may have written something, so the error must be "outcome unknown".
                 Err(_) => return Err(self.give_up(attempts, None)),
             };
+            if let Some(resolved) = &resolved {
+                // The lookups may have taken all the time, and then the error must name them.
+                attempts.round.unresolved.clone_from(&resolved.unresolved);
+            }
             // `Some`: a reply, or a failure that forbids a retry. `None`: another round may help.
             if let Some(result) = self.round(request, deadline, &mut attempts, resolved).await {
                 return result.map_err(|failure| self.give_up(attempts, Some(failure)));

@@ -315,8 +315,10 @@ impl<'a> ClusterView<'a> {
     /// The voters that live and store nothing. What keeps a node from it is one of its own alarms, if it knows.
     fn idle_voters(&self) -> Option<RatedTrouble> {
         let idle = self.voters().filter(|it| it.is_idle && it.lives);
-        let names = listed(idle.map(|it| display_name(it.node)).collect());
-        let what = format!("no write can count on {names}, which stores no new entries");
+        let names = Vec::from_iter(idle.map(|it| display_name(it.node)));
+        let stores = if names.len() == 1 { "stores" } else { "store" };
+        let names = listed(names);
+        let what = format!("no write can count on {names}, which {stores} no new entries");
         let advice = "look at its alarms and its log, and at those of the leader. If streams time out there, check the MTU. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }

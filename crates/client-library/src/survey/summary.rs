@@ -119,7 +119,7 @@ pub(super) fn summary(found: &Answers) -> Survey {
             verdict.state = verdict.state.max(State::Look);
             verdict.troubles.push(Trouble {
                 what: format!("the node at {address} has no certificate"),
-                advice: "read its log. If it is new, it needs a valid LEEKY_JOIN_TOKEN".to_owned(),
+                advice: "read its log. If it is new, it needs a valid LEEKY_JOIN_TOKEN, and must reach the other nodes".to_owned(),
             });
         }
     }
