@@ -82,6 +82,7 @@ mod clients {
 /// How the cluster begins, grows, ends and is recovered.
 mod cluster {
     pub mod certificates;
+    pub mod firewalls;
     pub mod founding;
     pub mod membership;
     pub mod newcomers;
@@ -106,7 +107,6 @@ mod node {
 mod peers {
     pub mod asked_back;
     pub mod discover;
-    pub mod firewalls;
     pub mod service;
     pub mod stopping;
 }

@@ -31,8 +31,8 @@ pub const HAS_ASIDE: &str = "no other node takes over the files in DATADIR/files
     Remove such a part from DATADIR/files/parts only if a rescue has saved all files that you need";
 
 /// Why a store with [`StoreHealth::may_have_unknown_parts`] must stay.
-pub const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The disk \
-    may have files that the log does not know: `defish rescue` saves them";
+pub const UNKNOWN_PARTS: &str = "the log is from a restore or recovery, and the node may not have compared its whole disk with it. The \
+    disk may have files that the log does not know: `defish rescue` saves them";
 
 /// The warning while the list has only stores of the cluster before a restore or recovery.
 pub const NONE_STARTED: &str = "no file store has started since the restore or recovery: S3 does not answer, and what the log knows \

@@ -121,7 +121,8 @@ impl FoundingFacts {
         }
         if !self.is_first_introducer {
             return FoundingStep::Wait(
-                "only the first introducer of the list may found a cluster. If this machine has the first address of the list, set AdvertiseIp to that address",
+                "only the first introducer of the list may found a cluster. \
+                 If this machine has the first address of the list, set AdvertiseIp to that address",
             );
         }
         let Some(seen_at) = self.empty_node_seen_at else {

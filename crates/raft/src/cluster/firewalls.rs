@@ -25,16 +25,11 @@ pub async fn run(shared: Arc<DaemonState>, view: watch::Receiver<Arc<MemberView>
         tokio::time::sleep(FIREWALL_INTERVAL).await;
         let nodes = nodes_to_reach(&shared, &view.borrow());
         let results = join_all(nodes.iter().map(|node| is_blocked(&shared, *node))).await;
-        let blocked = nodes.into_iter().zip(results).filter(|(_, is)| *is);
-        let count = |(node, _)| {
-            (
-                node,
-                failures
-                    .get(&node)
-                    .map_or(1, |it| FIREWALL_ROUNDS.min(it + 1)),
-            )
-        };
-        failures = blocked.map(count).collect();
+        let before = std::mem::take(&mut failures);
+        for (node, _) in nodes.into_iter().zip(results).filter(|(_, is)| *is) {
+            let rounds = before.get(&node).unwrap_or(&0) + 1;
+            failures.insert(node, FIREWALL_ROUNDS.min(rounds));
+        }
         let lasting = failures.iter().filter(|(_, it)| **it == FIREWALL_ROUNDS);
         let nodes = lasting.map(|(node, _)| shared.reference(*node));
         let names = Vec::from_iter(nodes.map(|it| format!("{} at {}", it.name, it.address)));
