@@ -12,6 +12,9 @@ use raft_core::mutants::Mutant;
 use crate::survivors::why_it_survives;
 use crate::trial::{HEALTHY, TrialResult};
 
+/// The code without a mutant is tried with so many seeds at most. It is never caught, and `sim pool` tries it with more.
+const MAX_HEALTHY_SEEDS: u64 = 300;
+
 /// Which mutants are tried, and how long.
 #[derive(clap::Args)]
 pub struct Arguments {
@@ -177,11 +180,15 @@ fn trials(arguments: &Arguments) -> Vec<Option<Mutant>> {
 /// it noticed the bug. The run is a child process, because a mutant is chosen for a whole process, and may crash it. The child is
 /// this same executable with the command `try`, and prints its result as its last line.
 fn row(mutant: Option<Mutant>, arguments: &Arguments) -> anyhow::Result<Row> {
+    let seeds = match mutant {
+        Some(_) => arguments.seeds,
+        None => arguments.seeds.min(MAX_HEALTHY_SEEDS),
+    };
     let begun = Instant::now();
     let (_, name) = names(mutant);
     let output = Command::new(std::env::current_exe()?)
         .args(["try", name])
-        .arg(format!("--seeds={}", arguments.seeds))
+        .arg(format!("--seeds={seeds}"))
         .arg(format!("--from={}", arguments.from))
         .stderr(Stdio::null())
         .output()
