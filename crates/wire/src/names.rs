@@ -30,6 +30,8 @@ static LOOKUPS: Mutex<BTreeMap<Name, watch::Sender<Lookups>>> = Mutex::new(BTree
 #[derive(Default)]
 struct Lookups {
     running: usize,
+    /// When the newest lookup began.
+    newest: Option<Instant>,
     /// The addresses that the newest successful lookup has found.
     addresses: Vec<SocketAddr>,
     /// When that one began, and when it ended.
@@ -98,10 +100,14 @@ async fn look_up_by(
     name: Name,
     patience: Duration,
 ) -> Result<Vec<SocketAddr>, NotFound> {
-    let (lookups, began) = (lookups_of(&name), Instant::now());
+    let (lookups, mut began) = (lookups_of(&name), Instant::now());
     let may_begin = lookups.send_if_modified(|it| {
         let has_room = it.running < MAX_RUNNING;
-        it.running += usize::from(has_room);
+        match it.newest {
+            // This caller takes the newest lookup for its own.
+            Some(newest) if !has_room => began = newest,
+            _ => (it.running, it.newest) = (it.running + 1, Some(began)),
+        }
         has_room
     });
     if may_begin {
@@ -140,7 +146,10 @@ fn lookups_of(name: &Name) -> watch::Sender<Lookups> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::pin::pin;
     use std::sync::mpsc;
+
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -199,5 +208,10 @@ mod tests {
             unanswered.push(give_up(&name).await.1);
         }
         assert_eq!(lookups_of(&name).borrow().running, MAX_RUNNING);
+        // One more caller hears at once when they fail.
+        let mut waiting = pin!(look_up_by(|_| address(1), name.clone(), SOON));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        drop(unanswered);
+        assert_eq!(waiting.await, Err(NotFound::Failed));
     }
 }
