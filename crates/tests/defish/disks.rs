@@ -194,10 +194,15 @@ fn a_client_that_gives_up_on_a_slow_disk_gets_another_holder_next_time() {
 
 #[test]
 fn the_metrics_name_the_store_for_which_uploads_wait() {
-    let (files, slow_disk) = with_bad_third_disk("slow_disk", "SLOW_DISK");
-    let here = files.file("here");
+    let mut files = Files::new(3);
+    let (slow_disk, here) = (files.file("bad-disk"), files.file("here"));
+    preload(&mut files, 3, "slow_disk");
+    files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
+    // An upload waits only when the buffers of its connection are full. They hold up to 40 MiB, and a busy machine fills them slowly.
+    files.cluster.set_for(3, "SLOW_DISK_SECONDS", "60");
+    files.start();
     std::fs::write(&slow_disk, "").unwrap();
-    std::fs::write(&here, vec![7; 48 << 20]).unwrap();
+    std::fs::write(&here, vec![7; 64 << 20]).unwrap();
     let slow = files.s3(3).replace("http://", "");
     files.cluster.eventually("it stands out", 2 * SOON, |_| {
         files.says(1, &["put", &here, "photos/film"]);
