@@ -225,7 +225,7 @@ impl Raft {
 
     /// The commit index of a leader. `None` until it has committed the no-op of its term, because that index may be too low before
     /// (rule: reads of a new leader).
-    fn index_for_reads(&self) -> Option<Index> {
+    pub(crate) fn index_for_reads(&self) -> Option<Index> {
         let has_noop = self.commit_index >= self.leading()?.noop_index;
         (has_noop || test_injects_bug!(ReadBeforeOwnTerm)).then_some(self.commit_index)
     }

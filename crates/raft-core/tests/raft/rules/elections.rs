@@ -4,6 +4,7 @@ use raft_core::message::*;
 use raft_core::*;
 
 use crate::one::*;
+use crate::snapshots;
 use crate::world::World;
 
 /// A follower of node 2 for long enough that its loss counts.
@@ -388,8 +389,12 @@ fn check_quorum_takes_the_role() {
 
 /// A leader with an entry that nobody has. Each second, the followers in `heard` answer heartbeats, and then `happens` is called. Returns
 /// the leader when it has stepped down, or after a minute.
-fn leader_with_new_entry(heard: &[u64], mut happens: impl FnMut(&mut One)) -> One {
-    let mut one = One::leader(1, &[1, 2, 3], &[1]);
+fn leader_with_new_entry(heard: &[u64], happens: impl FnMut(&mut One)) -> One {
+    with_new_entry(One::leader(1, &[1, 2, 3], &[1]), heard, happens)
+}
+
+/// The same for any leader.
+fn with_new_entry(mut one: One, heard: &[u64], mut happens: impl FnMut(&mut One)) -> One {
     one.put("large");
     let (term, end) = (one.raft.term(), one.now + milliseconds(60_000));
     for round in 1.. {
@@ -452,6 +457,48 @@ fn a_leader_stays_if_entries_arrive_or_nobody_could_succeed_it() {
         }
         reconnect(one, &[2, 3]);
     }));
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn a_leader_stays_if_the_blocked_followers_have_missed_what_others_got() {
+    // Nodes 2 and 3 are blocked, and node 5 dies.
+    let stays = |acknowledging: &[u64]| {
+        let mut one = One::leader(1, &[1, 2, 3, 4, 5], &[1]);
+        one.put("committed");
+        for peer in acknowledging {
+            one.hear(*peer, ack(one.raft.term(), one.raft.last().index));
+        }
+        let one = with_new_entry(one, &[2, 3, 4], |one| reconnect(one, &[2, 3]));
+        one.raft.role() == RoleName::Leader
+    };
+    assert!(stays(&[4, 5]));
+    assert!(!stays(&[2, 4, 5]));
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn a_new_leader_steps_down_before_it_knows_what_its_followers_have() {
+    let mut one = One::new(1, &[1, 2, 3], &[1]);
+    one.hear(2, append(1, at(1, 1), &[], 1));
+    one.elect();
+    let one = with_new_entry(one, &[2, 3], |one| reconnect(one, &[2, 3]));
+    assert_eq!(one.raft.role(), RoleName::Follower);
+}
+
+/// Rule: entries that do not arrive.
+#[test]
+fn followers_that_pull_a_snapshot_are_not_blocked() {
+    let mut one = snapshots::leader(snapshots::no_trail(), 1);
+    one.snapshot_at(one.raft.last().index, 0);
+    one.hear(2, higher_term(one.raft.term() + 1));
+    one.elect();
+    let (term, last) = (one.raft.term(), one.raft.last().index);
+    for peer in [2, 3] {
+        one.hear(peer, conflict(term, last - 1, at(0, 0)));
+    }
+    let one = with_new_entry(one, &[2, 3], |one| reconnect(one, &[2, 3]));
+    assert_eq!(one.raft.role(), RoleName::Leader);
 }
 
 /// Rule: entries that do not arrive.
