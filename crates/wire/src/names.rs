@@ -61,8 +61,9 @@ impl Lookups {
 
     /// The answer for a caller that cannot wait longer.
     fn earlier_answer(&self, now: Instant) -> Result<Vec<SocketAddr>, NotFound> {
-        match self.success {
-            Some((_, ended)) if now < ended + MAX_AGE => Ok(self.addresses.clone()),
+        match (self.success, self.failure) {
+            (Some((_, ended)), _) if now < ended + MAX_AGE => Ok(self.addresses.clone()),
+            (_, Some(began)) if now < began + MAX_AGE => Err(NotFound::Failed),
             _ => Err(NotFound::Late),
         }
     }
@@ -198,6 +199,14 @@ mod tests {
             lookups_of(&name).borrow().earlier_answer(later),
             Err(NotFound::Late)
         );
+    }
+
+    #[tokio::test]
+    async fn a_late_failure_is_heard_by_later_callers() {
+        let name = ("mistyped".to_owned(), 7);
+        drop(give_up(&name).await);
+        wait_until_running(&name, 0).await;
+        assert_eq!(give_up(&name).await.0, Err(NotFound::Failed));
     }
 
     #[tokio::test]
