@@ -179,9 +179,19 @@ impl Watch<'_> {
         loop {
             // Checks that the endpoints belong to one cluster. A start index (0 means "from now on") also needs the cluster id.
             let has_start_index = self.next_index != 0;
-            self.client.first_contact(deadline, has_start_index).await?;
-            let mut round = Round::default();
-            let addresses = self.addresses(deadline, &mut round).await;
+            let resolved = match self.client.first_contact(deadline, has_start_index).await? {
+                Some(resolved) => resolved,
+                None => resolve(&self.client.options.endpoints, until(deadline)).await,
+            };
+            let mut round = Round {
+                unresolved: resolved.unresolved,
+                ..Round::default()
+            };
+            let mut addresses = resolved.addresses;
+            // Begins after the node that was asked last.
+            if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_asked) {
+                addresses.rotate_left(last + 1);
+            }
             for (tried, &address) in addresses.iter().enumerate() {
                 let addresses_left = addresses.len() - tried;
                 match self.attempt(address, deadline, addresses_left).await {
@@ -206,17 +216,6 @@ impl Watch<'_> {
             }
             sleep(wait).await;
         }
-    }
-
-    /// Resolves the endpoints; the list begins after the node that was asked last.
-    async fn addresses(&self, deadline: Instant, round: &mut Round) -> Vec<SocketAddr> {
-        let resolved = resolve(&self.client.options.endpoints, until(deadline)).await;
-        round.unresolved = resolved.unresolved;
-        let mut addresses = resolved.addresses;
-        if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_asked) {
-            addresses.rotate_left(last + 1);
-        }
-        addresses
     }
 
     /// Asks one node to open the stream of a watch, and waits for the first reply. `candidates` is the number of addresses that
