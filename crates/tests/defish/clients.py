@@ -91,8 +91,9 @@ def files():
     for wanted, expected in [("0-9", large[:10]), ("1048570-2097160", large[1048570:2097161]), ("-7", large[-7:])]:
         got = other.get_object(Bucket="one", Key="large", Range=f"bytes={wanted}")
         assert body(got) == expected and got["ResponseMetadata"]["HTTPStatusCode"] == 206
+        assert send("HEAD", "/one/large", {"Range": f"bytes={wanted}"}) == 206
     refused("InvalidRange", one.get_object, Bucket="one", Key="large", Range="bytes=9999999-")
-    for ignored in ("bytes=0-1,5-6", "lines=3"):
+    for ignored in ("bytes=0-1,5-6", "lines=3", "bytes=-"):
         assert body(one.get_object(Bucket="one", Key="large", Range=ignored)) == large
     # Who resumes a download gets the rest only of the same file.
     for known, status in [(got["ETag"], 206), (got["ResponseMetadata"]["HTTPHeaders"]["last-modified"], 206), ('"0"', 200)]:
@@ -387,8 +388,14 @@ def uploads():
     parts = [{"PartNumber": n, "ETag": one.upload_part(**upload, PartNumber=n, Body=data)["ETag"]} for n, data in parts]
     one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
     assert "ContentRange" not in one.get_object(Bucket="one", Key="half", PartNumber=2)
+    # A part that comes without a checksum gets that of its upload, so the checksum of the file is verified.
+    begun = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
+    whole["UploadId"] = begun["UploadId"]
+    assert send("PUT", f"/one/half?partNumber=1&uploadId={whole['UploadId']}", data=b"small") == 200
+    refused("BadDigest", one.complete_multipart_upload, **whole, ChecksumCRC32=crc32(b"other"))
+    assert one.complete_multipart_upload(**whole, ChecksumCRC32=crc32(b"small"))["ChecksumCRC32"] == crc32(b"small")
     # A file without a checksum has no type of checksum, and gives none to its copy.
-    whole["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumAlgorithm="SHA256")["UploadId"]
+    whole["UploadId"] = one.create_multipart_upload(Bucket="one", Key="half", ChecksumType="COMPOSITE")["UploadId"]
     assert send("PUT", f"/one/half?partNumber=1&uploadId={whole['UploadId']}", data=b"small") == 200
     assert "ChecksumType" not in one.complete_multipart_upload(**whole)
     one.copy_object(Bucket="one", Key="half", CopySource="one/half", ChecksumAlgorithm="CRC32")

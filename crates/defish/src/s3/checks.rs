@@ -61,6 +61,16 @@ impl Checks {
         Checks::of_kinds(|it| name.eq_ignore_ascii_case(it))
     }
 
+    /// Whether a checksum is computed, besides the MD5.
+    pub fn has_checksum(&self) -> bool {
+        !self.sums.is_empty()
+    }
+
+    /// Computes a checksum of this kind, too. Call this before the first bytes.
+    pub fn also_compute(&mut self, name: &str) {
+        self.sums.extend(Checks::computing(name).sums);
+    }
+
     fn of_kinds(is_wanted: impl Fn(&&str) -> bool) -> Checks {
         let names = CHECKSUM_NAMES.into_iter().filter(is_wanted);
         Checks {
@@ -97,7 +107,7 @@ impl Checks {
                     let sentence = "announces a checksum after the last chunk (aws-chunked), and none came. Nothing was changed";
                     return Err(s3_error!(BadDigest, "{TRAILER} {sentence}"));
                 }
-                // A server-side copy has no value to compare.
+                // Nobody has promised this checksum.
                 _ => {}
             }
             stored.get_or_insert(format!("{name}={}", sum.text()));

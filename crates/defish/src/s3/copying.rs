@@ -7,7 +7,7 @@ use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
 use super::conditions::Conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
-use super::{headers::checksums, storing::Put, uploads::upload_of, xml::Xml};
+use super::{headers::checksums, storing::Put, xml::Xml};
 use crate::node::Node;
 
 impl Node {
@@ -56,8 +56,7 @@ impl Node {
                 source.range = copied_range(range, source.file.size)?;
             }
             if algorithm.is_none() {
-                let upload = upload_of(request, put.path.clone())?;
-                algorithm = self.checksum_of_upload(upload).await?;
+                algorithm = Some(self.checksum_of_upload(&put).await?).filter(|it| !it.is_empty());
             }
         } else if !has_new_headers {
             // Take the source's headers without its checksums, which are computed again below.

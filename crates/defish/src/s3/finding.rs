@@ -49,8 +49,8 @@ impl Node {
             set(&mut headers, "content-range", range);
         }
         let mut response = S3Response::with_headers(Body::empty(), headers);
+        response.status = is_partial.then_some(StatusCode::PARTIAL_CONTENT);
         if request.http.method == Method::GET {
-            response.status = is_partial.then_some(StatusCode::PARTIAL_CONTENT);
             request.wait_for_turn(size).await?;
             response.output = download(reading).await?;
         }
@@ -77,7 +77,9 @@ impl Node {
                 "the file is not the one in If-Range, and the signature allows only a range of it";
             return Err(s3_error!(AccessDenied, "{sentence}"));
         }
-        let range = request.header("range").filter(|_| is_same_file);
+        // The library would take the malformed `bytes=-` for the last 0 bytes.
+        let range = request.header("range");
+        let range = range.filter(|it| is_same_file && *it != "bytes=-");
         if request.has("partNumber") && range.is_some() {
             let sentence = "name a part or a range, not both";
             return Err(s3_error!(InvalidRequest, "{sentence}"));

@@ -16,7 +16,7 @@ use super::checks::{
 use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
-use super::xml::Xml;
+use super::{storing::Put, xml::Xml};
 use crate::{checksum::crc_algorithm, health::Health, hex, node::Node};
 
 impl Node {
@@ -46,7 +46,7 @@ impl Node {
             return Err(s3_error!(InvalidArgument, "{sentence}"));
         }
         file.inline = Some(condition.into());
-        // An open upload has no ETag. In its place it has the kind of checksum that parts get which are copied from other files.
+        // An open upload has no ETag. In its place it has the kind of checksum that parts get which come without one.
         let is_chosen = |name: &&str| algorithm.iter().any(|it| it.eq_ignore_ascii_case(name));
         file.etag = CHECKSUM_NAMES.into_iter().filter(is_chosen).collect();
         file.headers = headers_to_keep(&request.http.headers);
@@ -68,12 +68,13 @@ impl Node {
         Ok(response)
     }
 
-    /// The kind of checksum that the client has chosen at the beginning of an upload.
-    pub async fn checksum_of_upload(&self, of: UploadOf) -> S3Result<Option<String>> {
-        let (after, most) = (0, 0);
+    /// The kind of checksum that the client has chosen at the beginning of the upload of this `part`. Empty: none.
+    pub async fn checksum_of_upload(&self, part: &Put) -> S3Result<String> {
+        let (path, upload) = (part.path.clone(), part.upload);
+        let (of, after, most) = (UploadOf { path, upload }, 0, 0);
         let no_parts = Question::UploadParts(ListParts { of, after, most });
         let UploadParts { file, .. } = self.index.query(no_parts).await?;
-        Ok(Some(file.etag).filter(|name| !name.is_empty()))
+        Ok(file.etag)
     }
 
     /// Answers S3's CompleteMultipartUpload: commits a Raft command that makes a file of the parts that the request's body lists. The

@@ -77,7 +77,11 @@ impl Node {
         let missing = || s3_error!(MissingContentLength, "say how many bytes come");
         put.file.size = size.ok_or_else(missing)?;
         request.wait_for_turn(put.file.size).await?;
-        let checks = Checks::new(request.http.headers, request.http.trailing_headers);
+        let mut checks = Checks::new(request.http.headers, request.http.trailing_headers);
+        // As in S3, such a part gets the kind of checksum that its upload has. Otherwise that of the whole file could not be verified.
+        if put.upload != 0 && !checks.has_checksum() {
+            checks.also_compute(&self.checksum_of_upload(&put).await?);
+        }
         let (named, checksum) = self.store(put, request.http.input, checks).await?;
         let mut response = with_header("etag", format!("\"{}\"", named.etag));
         if let Some((name, sum)) = as_header(&checksum) {
