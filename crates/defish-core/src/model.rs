@@ -796,6 +796,9 @@ pub(crate) type IndexResult<T = Reply> = Result<T, NotDone>;
 /// The answer to a command that has nothing more to say.
 pub(crate) const DONE: Reply = Reply::Done(());
 
+/// The sentence of the refusal of [`StoreGoes`] for a store that is not on the list. Nodes compare their answers, so it must not change.
+pub const NO_SUCH_STORE: &str = "there is no such store";
+
 impl Refusal {
     /// With the reason for programs, and the sentence for people.
     pub fn new(why: Why, sentence: impl std::fmt::Display) -> Self {

@@ -4,8 +4,8 @@ use state_machine_sdk::StorageError;
 
 use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, check_most};
 use crate::model::{
-    DONE, Going, Holder, IndexResult, Part, Reply, Report, Started, Store, StoreGoes, StoreStarted,
-    Take,
+    DONE, Going, Holder, IndexResult, NO_SUCH_STORE, Part, Reply, Report, Started, Store,
+    StoreGoes, StoreStarted, Take,
 };
 use crate::records::{self, STORE, Transaction, numbered};
 
@@ -241,7 +241,7 @@ impl Transaction<'_> {
     pub fn store_goes(&mut self, goes: StoreGoes) -> IndexResult {
         let key = numbered(STORE, goes.store);
         let Some(mut store) = records::get::<Store>(self.state, &key)? else {
-            return refuse!(Other, "there is no such store");
+            return refuse!(Other, "{NO_SUCH_STORE}");
         };
         store.leaving = goes.going() == Going::Leaves;
         match goes.going() {

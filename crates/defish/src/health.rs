@@ -9,15 +9,11 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIE
 use defish_core::model::{self, Part, Question, Store, Stores, UploadPart};
 use serde::Serialize;
 
-use self::warnings::{
-    COMPARING, FAILING, HAS_ASIDE, NOT_REPORTING, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS,
-    firewall_warnings,
-};
 pub use self::warnings::{DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
+use self::warnings::{
+    FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
+};
 use crate::index::{IndexClient, IndexResult};
-
-/// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
-const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
 const CLOCK_ERROR_MAX_MS: u64 = 15 * 60 * 1000;
@@ -99,20 +95,8 @@ impl Health {
         // A report is trusted unless it is old, or a later one calls its sender unreachable. A store is *away* if most trusted reports
         // of the others miss it.
         let trusted_reports = witnesses(stores, index.first);
-        let store_rows = stores.iter().map(|store| StoreHealth {
-            store: store.id,
-            node: store.node.clone(),
-            zone: store.zone.clone(),
-            is_away: is_away(store.id, &trusted_reports),
-            is_leaving: store.leaving,
-            is_comparing: !store.compared,
-            copies: index.held.get(&store.id).copied().unwrap_or(0),
-            disk_percent: disk_percent(store),
-            has_aside: store.has_aside,
-            may_have_unknown_parts: index.first > 0
-                && (!store.compared || store.start < index.first),
-        });
-        let store_rows: Vec<StoreHealth> = store_rows.collect();
+        let row = |store| StoreHealth::new(store, index, &trusted_reports);
+        let store_rows = Vec::from_iter(stores.iter().map(row));
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
         let mut absent = index.held.clone();
         absent.retain(|id, _| store_rows.iter().all(|it| it.store != *id || it.is_away));
@@ -135,15 +119,7 @@ impl Health {
             let is_late =
                 needs_copies && row.stays_and_answers() && has_stopped_reporting(store, newest);
             is_any_late |= is_late;
-            // The first entries of a new cluster have no date.
-            if !row.is_away && store.heard > 0 && present - store.heard > SILENCE_MAX_MS {
-                let advice = "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
-                warnings.push(format!("{} {advice}", store.node));
-            } else if is_late {
-                warnings.push(format!("{} {NOT_REPORTING}", store.node));
-            } else if !row.is_away && row.is_comparing && row.copies > 0 {
-                warnings.push(format!("{} {COMPARING}", store.node));
-            }
+            warnings.extend(row.report_warning(store.heard, present, is_late));
         }
         // The index counts copies, and does not say here which stores share a part. So this is a doubt, and no certainty.
         let may_be_unreadable = absent.len() >= fewest_copies(index);
@@ -184,13 +160,7 @@ impl Health {
         let has_failures = |it: &&&Store| it.failing && copies_short > 0 && is_repairable;
         let failing = Vec::from_iter(trusted_reports.iter().filter(has_failures));
         warnings.extend(failing.iter().map(|it| format!("{} {FAILING}", it.node)));
-        // `repair` is the time at which a store will begin to replace the copies of the stores that it misses. Nobody waits for a store
-        // that leaves, or is off the list.
-        let is_awaited = |it: &StoreHealth| it.is_away && !it.is_leaving;
-        let is_any_awaited = store_rows.iter().any(is_awaited);
-        let repairing = trusted_reports.iter().filter(|it| !it.missing.is_empty());
-        let first_repair_ms = repairing.map(|it| it.repair).min();
-        let first_repair_ms = first_repair_ms.filter(|_| is_any_awaited).unwrap_or(0);
+        let first_repair_ms = first_repair_ms(&trusted_reports, &store_rows).unwrap_or(0);
         let repair_begins_s = (first_repair_ms / 1000).saturating_sub(present / 1000);
         let takers = with_room(FULL_FOR_REPAIR);
         let whole_in_s = match copies_short {
@@ -282,6 +252,17 @@ impl Health {
     }
 }
 
+/// When the first store will begin to replace the copies of the stores that it misses. Nobody waits for a store that leaves, or is off the
+/// list.
+fn first_repair_ms(reports: &[&Store], all: &[StoreHealth]) -> Option<u64> {
+    let is_any_awaited = all.iter().any(|it| it.is_away && !it.is_leaving);
+    let repairing = reports.iter().filter(|it| !it.missing.is_empty());
+    repairing
+        .map(|it| it.repair)
+        .min()
+        .filter(|_| is_any_awaited)
+}
+
 /// How many copies the rarest part has.
 fn fewest_copies(index: &model::Index) -> usize {
     match (index.on_one, index.on_two) {
@@ -337,6 +318,22 @@ fn witnesses(stores: &[Store], first_id: u64) -> Vec<&Store> {
 }
 
 impl StoreHealth {
+    fn new(store: &Store, index: &model::Index, trusted_reports: &[&Store]) -> StoreHealth {
+        let may_be_behind = !store.compared || store.start < index.first;
+        StoreHealth {
+            store: store.id,
+            node: store.node.clone(),
+            zone: store.zone.clone(),
+            is_away: is_away(store.id, trusted_reports),
+            is_leaving: store.leaving,
+            is_comparing: !store.compared,
+            copies: index.held.get(&store.id).copied().unwrap_or(0),
+            disk_percent: disk_percent(store),
+            has_aside: store.has_aside,
+            may_have_unknown_parts: index.first > 0 && may_be_behind,
+        }
+    }
+
     /// It leaves, and the log counts no copy on it.
     pub fn has_left(&self) -> bool {
         self.is_leaving && self.copies == 0
@@ -355,6 +352,7 @@ impl StoreHealth {
 
 #[cfg(test)]
 mod tests {
+    use super::warnings::{COMPARING, NOT_REPORTING, SILENCE_MAX_MS};
     use super::*;
 
     fn store(id: u64, missing: &[u64], repair: u64) -> Store {

@@ -6,6 +6,9 @@ use defish_core::model::Store;
 
 use super::StoreHealth;
 
+/// A store that answers, and has not reported for so long, repairs nothing. Its longest job, a part of 5 GiB, takes minutes.
+pub const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
+
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
     disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away \
@@ -54,6 +57,10 @@ pub const REPLACED: &str = "a disk was emptied or replaced, and its copies are n
 pub const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
 
+/// The warning after [`SILENCE_MAX_MS`].
+const SILENT: &str =
+    "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
+
 /// The warning about a store that answers and does not report, while copies are to be made. Its `raft` or its disk may hang.
 pub const NOT_REPORTING: &str = "has not reported for five minutes, and the repair may wait for it. Read its log, and run \
     `raft-client status`. It may only be busy with a very large part";
@@ -87,6 +94,21 @@ pub fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<Strin
 }
 
 impl StoreHealth {
+    /// The warning about this store's last report, which has the date `heard`. `is_late`: a repair waits for the next one.
+    pub(super) fn report_warning(&self, heard: u64, now_ms: u64, is_late: bool) -> Option<String> {
+        // The first entries of a new cluster have no date.
+        let warning = if !self.is_away && heard > 0 && now_ms - heard > SILENCE_MAX_MS {
+            SILENT
+        } else if is_late {
+            NOT_REPORTING
+        } else if !self.is_away && self.is_comparing && self.copies > 0 {
+            COMPARING
+        } else {
+            return None;
+        };
+        Some(format!("{} {warning}", self.node))
+    }
+
     /// What a person should do about this store, which is one of `all`.
     pub(super) fn advice(&self, all: &[StoreHealth]) -> Option<String> {
         let node = &self.node;

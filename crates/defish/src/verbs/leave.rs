@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
-use defish_core::model::{Going, Index, Order, Question, StoreGoes};
+use defish_core::model::{Going, Index, NO_SUCH_STORE, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
 use crate::health::{DAMAGED, Health, NONE_STARTED, StoreHealth, UNREADABLE};
@@ -49,13 +49,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
         copies(held_copies)
     );
     index.append(set_status(Going::Leaves)).await?;
-    // From here on, no error may say that nothing was changed.
-    let still_leaving = |error| match error {
-        IndexError::NoAnswer(_) => anyhow!(
-            "the log does not answer, and {node} is still leaving. When `raft-client status` shows a leader, run `defish leave {node}` again"
-        ),
-        other => other.into(),
-    };
+    let still_leaving = |error| still_leaving(node, error);
     // Several commands may have passed the check at the same time, each for another node.
     if !may_leave(&Health::query(index).await.map_err(still_leaving)?.stores) {
         let undone = index.append(set_status(Going::Stays)).await;
@@ -68,55 +62,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
              time: add a node first, or let only one leave"
         );
     }
-    let mut told = BTreeSet::new();
-    let mut tell_once = |warning: String| {
-        if told.insert(warning.clone()) {
-            show_progress("");
-            output::complain(warning);
-        }
-    };
-    // The store may come off the list during the wait.
-    let mut last_seen = found.clone();
-    let (is_away, doubts) = loop {
-        let health = Health::query(index).await.map_err(still_leaving)?;
-        let listed = health.stores.iter().find(|it| it.store == store);
-        last_seen = listed.cloned().unwrap_or(last_seen);
-        match listed {
-            Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
-            Some(it) if it.copies > 0 => {
-                obstacles(&health).for_each(&mut tell_once);
-                show_progress(&format!("{node} still holds {}", copies(it.copies)))
-            }
-            Some(it)
-                if !it.is_away
-                    && let Some(late) = health.awaited_by_leave(store) =>
-            {
-                tell_once(format!(
-                    "waiting until {} has compared its disk with the log",
-                    late.node
-                ));
-            }
-            Some(drained) => break (drained.is_away, health.reasons_to_keep_disk(&last_seen)),
-            // Another store has started on its node, or at its address. That says nothing about its copies.
-            None => {
-                let is_its_new_store = |it: &StoreHealth| it.node == *name && !it.is_leaving;
-                if health.stores.iter().any(is_its_new_store) {
-                    tell_once(format!(
-                        "{name} has a new store, which takes files. If that is to leave, too, run `defish leave {name}` again"
-                    ));
-                }
-                let counts = index.query::<Index>(Question::Status(())).await;
-                if !counts.map_err(still_leaving)?.held.contains_key(&store) {
-                    break (true, health.reasons_to_keep_disk(&last_seen));
-                }
-                tell_once(format!(
-                    "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
-                ));
-                obstacles(&health).for_each(&mut tell_once);
-            }
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
+    let (is_away, doubts) = wait_until_drained(index, node, found).await?;
     // Clears the progress line.
     show_progress("");
     // An unreachable store is taken as gone for ever. One that still runs stays listed, because the entry holds the mark that
@@ -124,7 +70,7 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
     if is_away {
         match index.append(set_status(Going::Forgotten)).await {
             // It is off the list already, for example by a second `defish leave`.
-            Err(error) if error.to_string().contains("no such store") => {}
+            Err(IndexError::Refused(refusal)) if refusal.sentence == NO_SUCH_STORE => {}
             forgotten => drop(forgotten.map_err(still_leaving)?),
         }
         for doubt in doubts {
@@ -149,6 +95,76 @@ pub async fn run(index: &IndexClient, node: &str, undo: bool) -> Result<()> {
          when `defish status` tells you to"
     )?;
     Ok(())
+}
+
+/// Waits until the log counts no copy on the store `found`, which the operator has called `node`. Returns whether the store is away,
+/// and why its disk may still be needed.
+async fn wait_until_drained(
+    index: &IndexClient,
+    node: &str,
+    found: &StoreHealth,
+) -> Result<(bool, Vec<&'static str>)> {
+    let (store, name) = (found.store, &found.node);
+    let still_leaving = |error| still_leaving(node, error);
+    let mut told = BTreeSet::new();
+    let mut tell_once = |warning: String| {
+        if told.insert(warning.clone()) {
+            show_progress("");
+            output::complain(warning);
+        }
+    };
+    // The store may come off the list during the wait.
+    let mut last_seen = found.clone();
+    loop {
+        let health = Health::query(index).await.map_err(still_leaving)?;
+        let listed = health.stores.iter().find(|it| it.store == store);
+        last_seen = listed.cloned().unwrap_or(last_seen);
+        match listed {
+            Some(it) if !it.is_leaving => bail!("{node} stays: its leave was undone"),
+            Some(it) if it.copies > 0 => {
+                obstacles(&health).for_each(&mut tell_once);
+                show_progress(&format!("{node} still holds {}", copies(it.copies)))
+            }
+            Some(it)
+                if !it.is_away
+                    && let Some(late) = health.awaited_by_leave(store) =>
+            {
+                tell_once(format!(
+                    "waiting until {} has compared its disk with the log",
+                    late.node
+                ));
+            }
+            Some(drained) => return Ok((drained.is_away, health.reasons_to_keep_disk(&last_seen))),
+            // Another store has started on its node, or at its address. That says nothing about its copies.
+            None => {
+                let is_its_new_store = |it: &StoreHealth| it.node == *name && !it.is_leaving;
+                if health.stores.iter().any(is_its_new_store) {
+                    tell_once(format!(
+                        "{name} has a new store, which takes files. If that is to leave, too, run `defish leave {name}` again"
+                    ));
+                }
+                let counts = index.query::<Index>(Question::Status(())).await;
+                if !counts.map_err(still_leaving)?.held.contains_key(&store) {
+                    return Ok((true, health.reasons_to_keep_disk(&last_seen)));
+                }
+                tell_once(format!(
+                    "another store has taken the place of {node}, whose copies are not all made anew yet: keep its disk"
+                ));
+                obstacles(&health).for_each(&mut tell_once);
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// An error after the leave has begun. It must not say that nothing was changed.
+fn still_leaving(node: &str, error: IndexError) -> anyhow::Error {
+    match error {
+        IndexError::NoAnswer(_) => anyhow!(
+            "the log does not answer, and {node} is still leaving. When `raft-client status` shows a leader, run `defish leave {node}` again"
+        ),
+        other => other.into(),
+    }
 }
 
 /// Why other stores may be unable to take over the copies of one that leaves, or may do it late.
