@@ -304,7 +304,10 @@ impl Driver {
             let more = asked.split_off(MAX_NAMED).len();
             asked.push(format!("and {more} more"));
         }
-        format!("no other node answers; asked: {}", asked.join(", "))
+        let asked = asked.join(", ");
+        format!(
+            "no other node answers; asked: {asked}. If one of them runs, let UDP pass to its port"
+        )
     }
 
     /// Publishes two status messages for operators to the other tasks; each is empty if all is well. `waits_for` lists the
