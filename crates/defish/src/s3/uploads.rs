@@ -73,7 +73,11 @@ impl Node {
         let (path, upload) = (part.path.clone(), part.upload);
         let (of, after, most) = (UploadOf { path, upload }, 0, 0);
         let no_parts = Question::UploadParts(ListParts { of, after, most });
-        let UploadParts { file, .. } = self.index.query(no_parts).await?;
+        // The kind never changes, so the state of this node is enough if it knows the upload.
+        let UploadParts { file, .. } = match self.index.query_stale(no_parts.clone()).await {
+            Ok(known) => known,
+            Err(_) => self.index.query(no_parts).await?,
+        };
         Ok(file.etag)
     }
 
