@@ -382,7 +382,8 @@ impl Raft {
         let heard = |node| leading.progress.get(&node).filter(|it| !self.is_away(it));
         let is_blocked = |peer: &Progress| peer.is_blocked(&self.options, self.now);
         let can_store = |peer: &Progress| !peer.health.disk_sick && !peer.health.log_full;
-        // If all blocked peers lack entries that others have received, the fault is on their side. A successor would serve no reads.
+        // If all blocked peers lack entries that others have received, the fault is probably on their side. Then a successor would
+        // serve no reads.
         let committed = self.index_for_reads().unwrap_or(0);
         let mut peers = leading.progress.values();
         peers.any(|it| is_blocked(it) && it.match_index >= committed)

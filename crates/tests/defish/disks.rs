@@ -199,6 +199,7 @@ fn the_metrics_name_the_store_for_which_uploads_wait() {
     preload(&mut files, 3, "slow_disk");
     files.cluster.set_for(3, "SLOW_DISK", &slow_disk);
     // An upload waits only when the buffers of its connection are full. They hold up to 40 MiB, and a busy machine fills them slowly.
+    // So the disk hangs until the upload gives up its store.
     files.cluster.set_for(3, "SLOW_DISK_SECONDS", "60");
     files.start();
     std::fs::write(&slow_disk, "").unwrap();
