@@ -113,6 +113,11 @@ impl Client {
         }
         let has_not_answered = |address: &SocketAddr| !cluster_ids.contains_key(address);
         resolved.addresses.sort_by_key(has_not_answered);
+        // Clones ask these last, too. Otherwise each would wait for all endpoints that hang.
+        if !cluster_ids.is_empty() {
+            let silent = resolved.addresses.iter().copied().filter(has_not_answered);
+            silent.for_each(|address| self.avoid(address));
+        }
         Ok(Some(resolved))
     }
 

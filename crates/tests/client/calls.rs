@@ -676,6 +676,17 @@ async fn a_silent_endpoint_costs_little_at_first_contact() {
     assert_eq!(well.node.queries.lock().unwrap().len(), 1);
 }
 
+#[tokio::test]
+async fn clones_ask_last_who_was_silent_at_first_contact() {
+    let (hanging, well) = (Fake::start().await, Fake::start().await);
+    *hanging.node.statuses_left.lock().unwrap() = Some(0);
+    let client = client(&[&hanging, &well], 20_000);
+    for _ in 0..2 {
+        client.clone().query(ENTRY, false).await.unwrap();
+    }
+    assert_eq!(well.node.queries.lock().unwrap().len(), 2);
+}
+
 /// Rule: numbers of one cluster. A request with an index carries the cluster's id, even with a single endpoint.
 #[tokio::test]
 async fn an_index_goes_with_its_cluster() {
