@@ -346,13 +346,20 @@ impl<'a> ClusterView<'a> {
                 troubles.push(rated(State::Look, what, advice));
             } else if missing.status.standing == "voter" {
                 dead_voters.push(node);
-            } else if dead_learners.len() < NAMED_MAX {
+            } else {
                 let leave = self.leave_commands(&[node]);
                 dead_learners.push(Trouble {
                     what: format!("{name} does not answer, and has no vote"),
                     advice: format!("if it does not come back, take it out with {leave}"),
                 });
             }
+        }
+        if dead_learners.len() > NAMED_MAX + 1 {
+            let more = dead_learners.split_off(NAMED_MAX).len();
+            dead_learners.push(Trouble {
+                what: format!("{more} more nodes without a vote do not answer"),
+                advice: "the table of `raft-client status` names them".to_owned(),
+            });
         }
         troubles.extend(self.dead_voters(&dead_voters));
         (troubles, dead_learners)
@@ -1149,6 +1156,20 @@ mod tests {
             remains.to_string().ends_with("raft-client leave n4"),
             "{remains}"
         );
+    }
+
+    #[test]
+    fn dead_nodes_that_are_not_named_are_counted() {
+        let mut answers = cluster(11);
+        for number in (4..=11).rev() {
+            kill(&mut answers, number);
+            for answer in &mut answers {
+                answer.nodes[usize::from(number) - 1].standing = "learner".to_owned();
+            }
+        }
+        let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
+        let rest = &verdict.remains[NAMED_MAX];
+        assert!(rest.what.starts_with("3 more nodes"), "{verdict:?}");
     }
 
     #[test]
