@@ -193,6 +193,12 @@ impl Health {
         part.damaged || !others.any(|it| part.is_on(it.store))
     }
 
+    /// Whether a part [is lost](Self::is_lost), or none of its holders answers.
+    pub fn is_unreadable(&self, part: &Part) -> bool {
+        let mut answering = self.stores.iter().filter(|it| !it.is_away);
+        part.damaged || !answering.any(|it| part.is_on(it.store))
+    }
+
     /// Whether any part can be [lost](Self::is_lost), as far as the counts tell.
     pub fn may_have_lost_parts(&self) -> bool {
         self.warns(DAMAGED) || self.warns(UNREADABLE)

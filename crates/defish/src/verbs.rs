@@ -67,6 +67,9 @@ pub enum Verb {
         /// List the files of all buckets whose last copy has failed its check, or was on a disk that is gone
         #[arg(long, conflicts_with = "remote")]
         damaged: bool,
+        /// List those, and also the files whose holders are all away. They are readable again when a holder is back
+        #[arg(long, conflicts_with_all = ["remote", "damaged"])]
+        unreadable: bool,
         #[command(flatten)]
         raft: Raft,
     },
@@ -174,6 +177,9 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Ls { damaged, raft, .. } if damaged => {
             held::print_damaged(&raft.index().await?).await
         }
+        Verb::Ls {
+            unreadable, raft, ..
+        } if unreadable => held::print_unreadable(&raft.index().await?).await,
         Verb::Ls { remote, raft, .. } => held::ls(&raft.index().await?, &remote).await,
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,

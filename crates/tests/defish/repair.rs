@@ -575,6 +575,7 @@ fn a_file_counts_as_lost_when_all_its_holders_are_dead_and_told_to_leave() {
         Order::PutFile(put),
     );
 
+    assert_eq!(files.says(1, &["ls", "--unreadable"]), "photos/cat.jpg\n");
     let leaves = [("n4", ""), ("n5", "photos/cat.jpg\n")].map(|(node, lost)| {
         let leave = Running(files.command(1, &["leave", node]).spawn().unwrap());
         let row = format!("{node} does not answer, and other nodes take over");

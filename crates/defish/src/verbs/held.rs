@@ -123,6 +123,17 @@ pub async fn print_damaged(index: &IndexClient) -> Result<()> {
     for_all_buckets(index, uploads, warn).await
 }
 
+/// `defish ls --unreadable`: prints the files with a part that [nobody can read now](Health::is_unreadable).
+pub async fn print_unreadable(index: &IndexClient) -> Result<()> {
+    let health = Health::query(index).await?;
+    if health.warns(NONE_STARTED) {
+        output::complain(NONE_STARTED);
+    }
+    let is_wanted = |part: &Part| health.is_unreadable(part);
+    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_wanted).await;
+    for_all_buckets(index, List::default(), print).await
+}
+
 /// Names those of the open `uploads` that have lost a part. They are not on standard output: a file with the same name may be good.
 async fn warn_of_uploads(
     index: &IndexClient,
