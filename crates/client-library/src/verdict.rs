@@ -354,6 +354,7 @@ impl<'a> ClusterView<'a> {
                 });
             }
         }
+        // A single further node is named, too: a count would need the same room.
         if dead_learners.len() > NAMED_MAX + 1 {
             let more = dead_learners.split_off(NAMED_MAX).len();
             dead_learners.push(Trouble {

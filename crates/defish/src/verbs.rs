@@ -67,7 +67,7 @@ pub enum Verb {
         /// List the files of all buckets whose last copy has failed its check, or was on a disk that is gone
         #[arg(long, conflicts_with = "remote")]
         damaged: bool,
-        /// List those, and also the files whose holders are all away. They are readable again when a holder is back
+        /// List the damaged files, and those whose holders are all away. The latter are readable again when a holder is back
         #[arg(long, conflicts_with_all = ["remote", "damaged"])]
         unreadable: bool,
         #[command(flatten)]

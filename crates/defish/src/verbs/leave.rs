@@ -161,7 +161,8 @@ async fn wait_until_drained(
 fn still_leaving(node: &str, error: IndexError) -> anyhow::Error {
     match error {
         IndexError::NoAnswer(_) => anyhow!(
-            "the log does not answer, and {node} is still leaving. When `raft-client status` shows a leader, run `defish leave {node}` again"
+            "the log does not answer, and {node} is still leaving. When `raft-client status` shows a leader, run \
+             `defish leave {node}` again"
         ),
         other => other.into(),
     }

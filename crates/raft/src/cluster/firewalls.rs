@@ -35,7 +35,8 @@ pub async fn run(shared: Arc<DaemonState>, view: watch::Receiver<Arc<MemberView>
         let names = Vec::from_iter(nodes.map(|it| format!("{} at {}", it.name, it.address)));
         let sentence = (!names.is_empty()).then(|| {
             format!(
-                "{} cannot connect to {} by TCP, although gossip arrives: open that port between all nodes. If it is open, `raft` hangs there",
+                "{} cannot connect to {} by TCP, although gossip arrives: open that port between all nodes. If it is open, \
+                 `raft` hangs there",
                 shared.config.name,
                 names.join(", ")
             )
