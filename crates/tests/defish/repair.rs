@@ -576,6 +576,10 @@ fn a_file_counts_as_lost_when_all_its_holders_are_dead_and_told_to_leave() {
     );
 
     assert_eq!(files.says(1, &["ls", "--unreadable"]), "photos/cat.jpg\n");
+    let holders = files.run(1, &["ls", "photos/cat.jpg"]);
+    let said = String::from_utf8(holders.stderr).unwrap();
+    assert!(said.contains("holders that do not answer: n"), "{said}");
+    assert!(said.contains("n4") && said.contains("n5"), "{said}");
     let leaves = [("n4", ""), ("n5", "photos/cat.jpg\n")].map(|(node, lost)| {
         let leave = Running(files.command(1, &["leave", node]).spawn().unwrap());
         let row = format!("{node} does not answer, and other nodes take over");

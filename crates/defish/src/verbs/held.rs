@@ -8,7 +8,7 @@ use defish_core::limits::RECORDS;
 use defish_core::model::{Buckets, List, Listed, Listing, Part, Path, Question, UploadOf, Why};
 
 use super::{printable, remote::bare_name};
-use crate::health::{Health, NONE_STARTED};
+use crate::health::{Health, NONE_STARTED, StoreHealth};
 use crate::index::{IndexClient, IndexError, part_ids};
 
 /// `defish ls`: prints the buckets, the names in a bucket or a folder, or the holders of a file.
@@ -64,12 +64,18 @@ async fn for_each_page(
 async fn print_holders(index: &IndexClient, bucket: &str, key: &str) -> Result<()> {
     let ids = part_ids(index.find(bucket, key).await?);
     let ids = ids.with_context(|| format!("there is no file {key:?} in the bucket {bucket:?}. The name of a folder ends with a slash"))?;
-    let (stores, parts) = (index.stores().await?, index.parts(ids).await?);
+    let (stores, parts) = (Health::query(index).await?.stores, index.parts(ids).await?);
     if parts.values().any(|it| it.damaged) {
         output::complain("this file may have no good copy left: `defish status` says what to do");
     }
     let (count, holders) = (parts.len(), parts.into_values().map(|it| it.holders));
     let groups: BTreeSet<BTreeSet<u64>> = holders.map(BTreeSet::from_iter).collect();
+    let holds = |it: &&StoreHealth| groups.iter().any(|group| group.contains(&it.store));
+    let away = stores.iter().filter(holds).filter(|it| it.is_away);
+    let away = Vec::from_iter(away.map(|it| &*it.node)).join(", ");
+    if !away.is_empty() {
+        output::complain(format_args!("holders that do not answer: {away}"));
+    }
     let mut out = stdout();
     match groups.len() {
         // A small file has no parts: its bytes are in the Raft log.
@@ -77,7 +83,7 @@ async fn print_holders(index: &IndexClient, bucket: &str, key: &str) -> Result<(
         1 => {}
         _ => writeln!(out, "{count} parts, each on one of these groups of nodes:")?,
     }
-    let name = |holder: u64| match stores.iter().find(|it| it.id == holder) {
+    let name = |holder: u64| match stores.iter().find(|it| it.store == holder) {
         Some(store) => store.node.clone(),
         None => format!("a store that is gone ({holder:016x})"),
     };
