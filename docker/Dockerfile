@@ -2,7 +2,7 @@
 # and for the health check.
 # Built with the classic builder of old Docker engines as with BuildKit. docker/README.md has the operations.
 
-FROM rust:1.95-slim-bookworm AS builder
+FROM rust:1.100-slim-bookworm AS builder
 # By these labels docker/build finds and removes what earlier builds have left behind.
 LABEL leeky-raft.stage=builder
 WORKDIR /source

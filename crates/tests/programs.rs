@@ -21,8 +21,10 @@ pub fn skipped(why: &str) {
 pub fn program(name: &str) -> PathBuf {
     static BUILT: Once = Once::new();
     let test = std::env::current_exe().expect("the path of this test");
-    // The test lies in `deps` beside them.
-    let folder = test.ancestors().nth(2).expect("a folder of programs");
+    // They are in the folder of the profile. The test is somewhere below it: cargo does not promise where.
+    let is_profile = |it: &&Path| it.ends_with("release") || it.ends_with("debug");
+    let folder = test.ancestors().find(is_profile);
+    let folder = folder.expect("a folder of programs");
     BUILT.call_once(|| {
         let all = ["member", "raft", "state-machine", "raft-client"];
         if all.iter().all(|program| folder.join(program).exists()) {

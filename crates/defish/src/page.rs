@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use axum::http::{Extensions, HeaderMap, Method, Uri};
 use axum::{extract::Request, response::Response};
 use defish_core::model::Role;
+use s3s::route::S3Route;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
-use s3s::{route::S3Route, validation::NameValidation};
 use wire::web_pages::{STYLE, page_file};
 
 use crate::{health::Health, index::part_ids, node::Node, s3};
@@ -36,13 +36,6 @@ pub fn file_for(request: &Request) -> Option<Response> {
 /// It has a path of its own, and is no parameter of a file, because signatures of version 2 do not cover unknown parameters: whoever
 /// has a shared address could add one.
 pub struct About(pub Node);
-
-impl NameValidation for About {
-    /// The S3 library, which verifies the signature, takes the first word of each path for a bucket.
-    fn validate_bucket_name(&self, name: &str) -> bool {
-        name == "_page"
-    }
-}
 
 #[async_trait::async_trait]
 impl S3Route for About {

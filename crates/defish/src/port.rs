@@ -37,7 +37,7 @@ pub fn open_port(node: &Node, security: &Security) -> (Arc<Port>, Router) {
     port.set_buffer_bytes(PIECE_BYTES);
     let server = Arc::new(Server {
         node: node.clone(),
-        s3: Service::new(node),
+        s3: Service(node.clone()),
         clients: Mutex::default(),
         port: port.clone(),
         is_tls_only: security.is_tls_only,

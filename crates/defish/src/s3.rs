@@ -20,6 +20,7 @@ mod settings;
 mod storing;
 mod unsupported;
 mod uploads;
+mod version_2;
 mod writing;
 mod xml;
 

@@ -194,7 +194,7 @@ impl Book {
         let mut text = String::new();
         for (node, Receipts { start, entry }) in &self.by_node {
             let _ = write!(text, "{node}");
-            let entry = Some(entry).filter(|_| test_injects_bug!(AcknowledgementsWrittenDown));
+            let entry = test_injects_bug!(AcknowledgementsWrittenDown).then_some(entry);
             for Receipt { says, seal } in std::iter::once(start).chain(entry) {
                 let _ = write!(text, " {} {} {seal:032x}", says.0, says.1);
             }

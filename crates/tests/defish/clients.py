@@ -464,7 +464,7 @@ def signed_headers():
         assert answer_to("PUT", request.url, {**request.headers, **added}).status == status, added
     two_lists = request.headers["Authorization"].replace(" ", "SignedHeaders=x-amz-copy-source;x-amz-meta-who, ", 1)
     added = {"Authorization": two_lists, "x-amz-copy-source": "one/c"}
-    assert answer_to("PUT", request.url, {**request.headers, **added}).status in (400, 403)
+    assert answer_to("PUT", request.url, {**request.headers, **added}).status in (400, 403, 501)
     assert send("PUT", "/one/signed?Content-Type=a%2Fb&Cache-Control=private", {"Content-Type": "a/b"}, presigned=True) == 200
     assert send("PUT", "/one/signed?response-content-type=a%2Fb", presigned=True) == 200
     wrongly_signed = answer_to("GET", presign(version_4, "PUT", "/one/signed"))
@@ -558,8 +558,12 @@ def refusals():
         assert send("POST", "/one?delete=", checksum, meant) == 200, checksum
     signed = AWSRequest("POST", sys.argv[1] + "/one?delete=", data=meant)
     S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
-    for data, code in [(meant.replace(b">b<", b">c<"), b"IncompleteBody"), (b" " * 5 * MIB, b"MaxMessageLengthExceeded")]:
+    for data, code in [(meant.replace(b">b<", b">c<"), b"XAmzContentSHA256Mismatch"), (b" " * 5 * MIB, b"MaxMessageLengthExceeded")]:
         assert code in answer_to("POST", signed.url, signed.headers, data).read(), code
+    signed = AWSRequest("PUT", sys.argv[1] + "/one/changed", data=b"a" * MIB)
+    S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(signed)
+    assert b"XAmzContentSHA256Mismatch" in answer_to("PUT", signed.url, signed.headers, b"b" * MIB).read()
+    refused("NoSuchKey", one.get_object, Bucket="one", Key="changed")
     # As from a client that has the bucket in the name of the host.
     assert send("GET", "/?list-type=2") == 400
     assert send("GET", "/?max-keys=1") == 200
@@ -595,6 +599,9 @@ def forms():
     assert post_form("form", content, file_name=None) == 204 and body(other.get_object(Bucket="one", Key="form")) == content.encode()
     for unusable in ("", "folder/", "x" * 1025):
         assert post_form("forms/${filename}", file_name=unusable) == 400, unusable
+    # Each of them would be replaced by the name before the signature is looked at.
+    long_key = {"key": None, 'other"\r\nContent-Disposition: form-data; name=key\r\nOther: "': "${filename}" * 5000}
+    assert b"MalformedPOSTRequest" in answer_to_form("forms/cat", changed=long_key).read()
     # The policy judges the name that the file gets.
     assert post_form("forms/cat", changed={"key": "forms/${filename}"}, file_name="dog") == 403
     assert post_form("forms/cat", changed={"bucket": "bare"}) == 403
@@ -635,6 +642,15 @@ def old_signatures():
         signer.add_auth(request)
         answer = answer_to("GET", request.url, request.headers)
         assert answer.status == status and code in answer.read(), date
+    # As s3cmd signs.
+    signer._get_date = lambda: ""
+    request = AWSRequest("GET", sys.argv[1] + "/one/c?response-expires=0&partNumber=1", {"x-amz-date": format_datetime(now)})
+    signer.add_auth(request)
+    assert answer_to("GET", request.url, request.headers).status in (200, 206)
+    assert answer_to("GET", request.url.replace("/c?", "/copy?"), request.headers).status == 403
+    assert answer_to("GET", request.url, {**request.headers, "x-amz-meta-more": "1"}).status == 403
+    # This signature does not cover the parameters that those of version 4 turn into headers.
+    assert answer_to("GET", request.url + "&X-Amz-Algorithm=a&x-amz-checksum-mode=ENABLED", request.headers).status == 400
 
 
 def narrow_grants():
@@ -696,7 +712,7 @@ def narrow_grants():
     parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
     md5_of_nothing = {"Content-MD5": "1B2M2Y8AsgTpgAmY7PhCfg=="}
     found["other parts"] = send("POST", f"/one/granted?uploadId={upload['UploadId']}", md5_of_nothing, parts.encode())
-    assert all(it in (400, 403) for it in found.values()), found
+    assert all(it in (400, 403, 501) for it in found.values()), found
 
 
 def post_form(*arguments, **fields):

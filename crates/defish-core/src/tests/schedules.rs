@@ -680,8 +680,8 @@ fn a_spare_copy_waits_until_the_holders_have_identified_theirs() {
         let id = world.find("old").file.unwrap().id;
         world.nodes[3].disk.parts = world.nodes[0].disk.parts.clone();
         world.cluster = b"second";
-        for at in 0..3 {
-            world.nodes[at].disk.parts.get_mut(&id).unwrap().tag = 2;
+        for node in &mut world.nodes[..3] {
+            node.disk.parts.get_mut(&id).unwrap().tag = 2;
         }
         (0..4).for_each(|at| world.start(at));
         // After each step of the holders, the other store does all that it may.

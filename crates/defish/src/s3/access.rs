@@ -5,15 +5,12 @@
 //! command, that the request needs anyway.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use axum::http::HeaderMap;
 use defish_core::model::{Key, Keys, Path, Question, Role};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Request, S3Result, s3_error};
 
 use super::conditions::is_condition_or_source;
-use super::headers::{begins_with, parse_date};
 use super::request::Request;
 use crate::node::Node;
 
@@ -78,26 +75,6 @@ pub fn is_for(key: &Key, bucket: &str) -> bool {
     key.bucket.is_empty() || key.bucket == bucket
 }
 
-/// How old a signature may be.
-const AGE_MAX: Duration = Duration::from_secs(15 * 60);
-
-/// Refuses a request with a signature of version 2, which begins with `AWS `, if its date is far from this clock, so that nobody can
-/// repeat it later. The library checks only the dates of version 4.
-pub fn check_age(headers: &HeaderMap) -> S3Result<()> {
-    if !begins_with(headers, "authorization", "AWS ") {
-        return Ok(());
-    }
-    // With `x-amz-date`, the signature does not cover `Date`. So `Date` is ignored, even if `x-amz-date` cannot be read.
-    let date = headers.get("x-amz-date").or(headers.get("date"));
-    let date = date.and_then(|it| parse_date(it.to_str().ok()?));
-    let date = date.ok_or_else(|| s3_error!(AccessDenied, "the request has no valid date"))?;
-    if date.elapsed().unwrap_or_else(|ahead| ahead.duration()) > AGE_MAX {
-        let sentence = "compare your clock with that of the server";
-        return Err(s3_error!(RequestTimeTooSkewed, "{sentence}"));
-    }
-    Ok(())
-}
-
 /// These need no signature of their own. A signature in a header covers the first two anyway, and CloudFront adds the last.
 const MAY_BE_UNSIGNED: [&str; 3] = ["x-amz-content-sha256", "x-amz-date", "x-amz-cf-id"];
 
@@ -123,7 +100,7 @@ pub fn is_signed(request: &Request, name: &str) -> Option<bool> {
 /// Whoever gets a presigned address, or signed headers, may add headers. With `x-amz-copy-source`, for example, the right to one
 /// upload would copy any file that the key can read.
 pub fn check_headers_signed(request: &Request) -> S3Result<()> {
-    // The library does not verify the first word of this header, so another list could be hidden there.
+    // Another list must not hide the one that the library has verified.
     let authorization = request.header("authorization").unwrap_or_default();
     if authorization.matches(SIGNED_HEADERS).count() > 1 {
         return Err(s3_error!(AccessDenied, "SignedHeaders is there twice"));

@@ -1,7 +1,8 @@
 //! Keeps the chunks of an upload small.
 //!
 //! Clients may send a body as `aws-chunked`: chunks that each begin with a line `SIZE` or `SIZE;chunk-signature=...`, then one of size
-//! 0, then trailers. The S3 library holds each chunk in memory until it is whole, and the SDK for Go sends a whole file as one chunk.
+//! 0, then trailers. The SDK for Go sends a whole file as one chunk, and the S3 library misreads a size of 4 GiB or more. It also holds
+//! each signed chunk in memory until it is whole, even if the request has announced fewer bytes.
 
 use anyhow::{Result, ensure};
 use axum::body::Body;

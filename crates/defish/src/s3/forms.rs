@@ -6,10 +6,10 @@ use axum::http::{HeaderMap, HeaderName, StatusCode};
 use axum::response::{IntoResponse as _, Response as Answer};
 use bytes::Bytes;
 use defish_core::{limits::KEY_BYTES, model::Role};
-use s3s::dto::{ETag, PostObjectInput, PostObjectOutput, TimestampFormat};
+use s3s::dto::{ETag, PostObjectInput, PostObjectOutput};
 use s3s::{Body, S3, S3Request, S3Result, s3_error};
 
-use super::headers::{headers_to_keep, set, set_from_client, with_header};
+use super::headers::{headers_to_keep, set_from_client, with_header};
 use super::request::{Response, location};
 use super::unsupported::{check_headers, is_refused_in_form};
 use super::xml::{DECLARATION, Xml};
@@ -48,6 +48,17 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
     let name = file_name(file).unwrap_or(FILE_NAME);
     let fields = fields.replacen(FILE_NAME, name, FILE_NAMES_MAX);
     let names = fields.to_ascii_lowercase();
+    // The library would take any name, also an empty one. All such uploads would overwrite one file.
+    let is_key = |it: &&str| it.to_ascii_lowercase().contains("; name=\"key\"");
+    if fields
+        .split(boundary)
+        .filter(is_key)
+        .any(|it| it.contains(FILE_NAME))
+    {
+        let sentence =
+            "the file of the form has no usable name for ${filename}. Nothing was stored";
+        return Err(s3_error!(InvalidArgument, "{sentence}"));
+    }
     // The library would only say that strangers may not upload.
     if names.contains("; name=\"policy\"") && !names.contains("signature\"") {
         let sentence =
@@ -57,14 +68,20 @@ pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
     // The library would drop these fields, and a second file, without an error.
     let field_names = names.split("; name=\"").skip(1);
     refuse_names(field_names.filter_map(|it| it.split('"').next()))?;
-    if has_second_file(file, boundary) {
+    let (file, later_fields) = split_after_file(file, boundary);
+    if has_file(later_fields) {
         let sentence = "a form can bring only one file. Nothing was stored";
         return Err(s3_error!(InvalidArgument, "{sentence}"));
     }
     // Add the field `bucket`. A policy must name every field, so it must then name the bucket, as in S3.
     let head = format!("{boundary}\r\nContent-Disposition: form-data; name=\"bucket\"\r\n\r\n");
     let fields = format!("{head}{bucket}\r\n{fields}");
-    Ok([fields.as_bytes(), file].concat().into())
+    // S3 ignores the fields after the file, such as a button. The library would refuse them.
+    let end = match later_fields {
+        [] => String::new(),
+        _ => format!("\r\n{boundary}--\r\n"),
+    };
+    Ok([fields.as_bytes(), file, end.as_bytes()].concat().into())
 }
 
 /// Refuses a form if one of these fields or headers is a condition, the source of a copy, or a checksum of an unknown kind.
@@ -78,11 +95,15 @@ fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
     }
 }
 
-/// Whether a later field named `file` has a file, too. `file` is the second half of [`split_at_file`].
-fn has_second_file(file: &[u8], boundary: &str) -> bool {
+/// Splits the second half of [`split_at_file`] where the next field begins, if there is one.
+fn split_after_file<'a>(file: &'a [u8], boundary: &str) -> (&'a [u8], &'a [u8]) {
     let end = format!("\r\n{boundary}\r\n");
     let end = file.windows(end.len()).position(|it| it == end.as_bytes());
-    let mut rest = &file[end.unwrap_or(file.len())..];
+    file.split_at(end.unwrap_or(file.len()))
+}
+
+/// Whether one of these fields is named `file`, and has a file.
+fn has_file(mut rest: &[u8]) -> bool {
     while let Some(at) = find_file(rest) {
         rest = &rest[at..];
         // A browser also sends an input for which no file was chosen.
@@ -148,12 +169,6 @@ impl S3 for Node {
         let location = location(&request, bucket, key);
         refuse_names(request.headers.keys().map(HeaderName::as_str))?;
         let (form, mut headers) = (request.input, HeaderMap::new());
-        // `prepare` has found nothing to put in its place. All such uploads would overwrite one file.
-        if form.key.contains(FILE_NAME) {
-            let sentence =
-                "the file of the form has no usable name for ${filename}. Nothing was stored";
-            return Err(s3_error!(InvalidArgument, "{sentence}"));
-        }
         // `prepare` looks only for the spelling that browsers use. These are the fields as the library has read them.
         let has_condition = form.if_match.or(form.if_none_match).is_some();
         let has_lock =
@@ -164,10 +179,6 @@ impl S3 for Node {
             let sentence = "a form cannot have a condition, a lock, encryption or an offset. Nothing was stored";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
-        // The library has parsed this date. If the field is missing, the header is empty, and is not kept.
-        let mut expires = Vec::new();
-        let _ = (form.expires).map(|it| it.format(TimestampFormat::HttpDate, &mut expires));
-        set(&mut headers, "expires", expires);
         for (name, value) in [
             ("cache-control", form.cache_control),
             ("content-disposition", form.content_disposition),
@@ -175,6 +186,7 @@ impl S3 for Node {
             ("content-language", form.content_language),
             ("content-md5", form.content_md5),
             ("content-type", form.content_type),
+            ("expires", form.expires),
             ("x-amz-acl", form.acl.map(|it| it.as_str().into())),
             ("x-amz-checksum-crc32", form.checksum_crc32),
             ("x-amz-checksum-crc32c", form.checksum_crc32c),

@@ -16,7 +16,7 @@ use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use wire::listen::{Call, Transfers};
 
 use super::access::{check_headers_signed, check_unambiguous};
-use super::{UNRESERVED, presigned::check_presigned};
+use super::{UNRESERVED, presigned::check_presigned, version_2};
 use super::{checks::Checks, storing::body_broke_off};
 use crate::secure::is_plain_text;
 
@@ -57,11 +57,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Reads and checks a request whose signature the library has verified. Signed parameters `x-amz-...` become headers.
+    /// Reads and checks a request whose signature is verified. Signed parameters `x-amz-...` become headers.
     ///
     /// # Errors
     /// The request has something that its signature does not cover, or its presigned address is valid for more than a week.
-    pub fn new(http: S3Request<Body>) -> S3Result<Request> {
+    pub fn new(mut http: S3Request<Body>) -> S3Result<Request> {
+        version_2::restore(&mut http);
         let (bucket, key) = split_path(http.uri.path());
         let query = http.uri.query().unwrap_or_default().as_bytes();
         let params = form_urlencoded::parse(query).into_owned().collect();

@@ -13,14 +13,16 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use defish_core::limits::BUCKET_NAMES;
 use futures_util::TryStreamExt as _;
+use percent_encoding::percent_decode_str;
 use s3s::config::{S3Config, StaticConfigProvider};
-use s3s::service::{S3Service, S3ServiceBuilder};
-use s3s::{S3Result, s3_error};
+use s3s::path::{ParseS3PathError, parse_path_style};
+use s3s::service::S3ServiceBuilder;
+use s3s::{S3ErrorCode, S3Result, s3_error};
 
 use super::headers::{begins_with, set};
 use super::request::{BUFFER_TURNS, split_path, wait_in};
 use super::{REGION, conditions::only_condition};
-use super::{access::check_age, chunks::cut_chunks, storing::body_broke_off};
+use super::{chunks::cut_chunks, storing::body_broke_off, version_2};
 use super::{forms, presigned::restore_signed_headers};
 use crate::{locked, node::Node, page};
 
@@ -30,32 +32,20 @@ const BUFFERED_BYTES_MAX: u64 = 8 << 20;
 /// Room for the other fields of a form.
 const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
 
+/// The longest of these fields, and the longest head of one, as in S3. The library puts the name of the file for each `${filename}`
+/// that is left in the key, so it may need an eleventh of the square of this.
+const FORM_FIELD_BYTES_MAX: usize = 20 << 10;
+
 /// A longer error is cut off: its message may repeat what the client has sent.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
-/// Answers all requests of S3, and `/_page/about`.
-pub struct Service {
-    s3: S3Service,
-    /// See [`page::About`].
-    about: S3Service,
-}
+/// See [`page::About`].
+const ABOUT: &str = "/_page/about";
+
+/// Answers all requests of S3, and [`ABOUT`].
+pub struct Service(pub Node);
 
 impl Service {
-    pub fn new(node: &Node) -> Service {
-        let mut about = S3ServiceBuilder::new(node.clone());
-        about.set_validation(page::About(node.clone()));
-        about.set_route(page::About(node.clone()));
-        about.set_auth(node.clone());
-        let mut s3 = S3ServiceBuilder::new(node.clone());
-        s3.set_route(node.clone());
-        s3.set_auth(node.clone());
-        let mut limits = S3Config::default();
-        limits.post_object_max_file_size = BUFFERED_BYTES_MAX;
-        s3.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
-        let (s3, about) = (s3.build(), about.build());
-        Service { s3, about }
-    }
-
     /// Answers with the S3 library. It adds a request id to error responses, keeps browsers from running stored files, and works
     /// around a bug of boto3, the S3 client for Python.
     pub async fn answer(&self, request: Request) -> Response {
@@ -89,16 +79,19 @@ impl Service {
         response
     }
 
-    /// Passes a request on to the S3 library, with its body in pieces that the library can handle. Refuses an old signature of version 2.
+    /// Passes a request on to the S3 library, with its body in pieces that the library can handle.
     async fn pass_on(&self, request: Request) -> S3Result<Response> {
         let (mut head, mut body) = request.into_parts();
-        check_age(&head.headers)?;
         if is_form(&head.method, &head.headers) {
             return self.pass_on_form(head, body).await;
+        }
+        if head.uri.path() != ABOUT {
+            check_names(head.uri.path())?;
         }
         if let Some(query) = head.uri.query() {
             restore_signed_headers(query, &mut head.headers);
         }
+        version_2::verify(&mut head, &self.0).await?;
         if begins_with(&head.headers, "x-amz-content-sha256", "STREAMING-") {
             let announced = head.headers.get("x-amz-decoded-content-length");
             let announced = announced.and_then(|it| it.to_str().ok()?.parse().ok());
@@ -121,6 +114,8 @@ impl Service {
         let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
         let form = form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?;
         let form = forms::prepare(form, &split_path(head.uri.path()).0)?;
+        // The form has another length now. Without one, the library counts the bytes of the file.
+        head.headers.remove(CONTENT_LENGTH);
         let outcome = forms::FormOutcome::default();
         head.extensions.insert(outcome.clone());
         let request = Request::from_parts(head, form.into());
@@ -135,20 +130,51 @@ impl Service {
 
     /// Lets the S3 library verify the signature, and call the operation.
     async fn call_library(&self, request: Request) -> Response {
-        let service = match (request.uri().path(), request.method().as_str()) {
-            ("/_page/about", "GET" | "HEAD") => &self.about,
+        let mut service = S3ServiceBuilder::new(self.0.clone());
+        match (request.uri().path(), request.method().as_str()) {
+            (ABOUT, "GET" | "HEAD") => service.set_route(page::About(self.0.clone())),
             // For a route of ours, the library would take the signature of a form without looking at what the form allows.
-            ("/_page/about", _) => {
+            (ABOUT, _) => {
                 return (StatusCode::METHOD_NOT_ALLOWED, [("allow", "GET,HEAD")]).into_response();
             }
-            _ => &self.s3,
-        };
+            _ => service.set_route(self.0.clone()),
+        }
+        service.set_auth(self.0.clone());
+        let config = Arc::new(library_config(request.headers()));
+        service.set_config(Arc::new(StaticConfigProvider::new(config)));
+        let service = service.build();
         let answer = Box::pin(service.call(request.map(s3s::Body::http_body_unsync))).await;
         let unanswered = |error| {
             tracing::warn!("a request of S3 was not answered: {error:?}");
             StatusCode::INTERNAL_SERVER_ERROR
         };
         answer.map_err(unanswered).into_response()
+    }
+}
+
+/// The settings of the S3 library for a request with these headers.
+fn library_config(headers: &HeaderMap) -> S3Config {
+    let mut config = S3Config::default();
+    config.enable_sig_v2 = true;
+    config.post_object_max_file_size = BUFFERED_BYTES_MAX;
+    config.form_max_field_size = FORM_FIELD_BYTES_MAX;
+    // Each operation has its own limit for a body.
+    config.custom_route_max_body_size = None;
+    // `Request::new` checks these two, and says what is wrong. It also allows an unsigned header that repeats a signed parameter.
+    config.presigned_url_max_expires_secs = u32::MAX;
+    let names = headers.keys().map(|it| it.as_str());
+    let names = names.filter(|it| it.starts_with("x-amz-"));
+    config.unsigned_amz_header_allowlist = names.map(String::from).collect();
+    config
+}
+
+/// Refuses a path whose bucket or key cannot exist. The library checks that only for forms.
+fn check_names(path: &str) -> S3Result<()> {
+    match parse_path_style(&percent_decode_str(path).decode_utf8_lossy()) {
+        Ok(_) => Ok(()),
+        Err(ParseS3PathError::InvalidPath) => Err(s3_error!(InvalidURI)),
+        Err(ParseS3PathError::InvalidBucketName) => Err(s3_error!(InvalidBucketName)),
+        Err(ParseS3PathError::KeyTooLong) => Err(s3_error!(KeyTooLongError)),
     }
 }
 
@@ -199,7 +225,8 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     // Only the beginning counts, since the rest of a message may be a name that the client has chosen.
     let says = |words: &str| text.contains(&format!("<Message>{words}"));
     // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
-    if says("Policy condition") || says("Bucket in form field") || says("missing presigned url") {
+    let is_bad_address = says("missing presigned url") || says("The authorization query");
+    if says("Policy condition") || says("Bucket in form field") || is_bad_address {
         head.status = StatusCode::FORBIDDEN;
     }
     // The SDK for Go finds the region of a bucket by a request without a signature.
@@ -226,28 +253,32 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     if let Some(header) = condition.filter(|_| head.status == StatusCode::PRECONDITION_FAILED) {
         text = with_element(&text, "Condition", header);
     }
-    // The S3 library gives some errors no message. git-annex cannot read such an error.
-    let before_end = text.strip_suffix("</Code></Error>").unwrap_or_default();
-    if let Some((_, code)) = before_end.split_once("<Code>") {
-        text = with_element(&text, "Message", default_message(code));
+    for (code, advice) in ADVICE {
+        let general = code.default_message().unwrap_or_default();
+        text = text.replace(
+            &format!(">{general}</Message>"),
+            &format!(">{advice}</Message>"),
+        );
     }
     Response::from_parts(head, with_element(&text, "RequestId", id).into())
 }
 
-/// The message for an error that has only a code.
-fn default_message(code: &str) -> &str {
-    match code {
-        "InvalidBucketName" => BUCKET_NAMES,
-        "KeyTooLongError" => "a name has at most 1,024 bytes",
-        "InvalidPolicyDocument" => {
-            "the policy of the form cannot be read. Perhaps a number is in quotes"
-        }
-        "SignatureDoesNotMatch" => {
-            "the signature is wrong. Check the secret key, and that no proxy changes the path or the header Host"
-        }
-        _ => code,
-    }
-}
+/// These replace the general messages that the S3 library gives errors which have only a code.
+const ADVICE: [(S3ErrorCode, &str); 4] = [
+    (S3ErrorCode::InvalidBucketName, BUCKET_NAMES),
+    (
+        S3ErrorCode::KeyTooLongError,
+        "a name has at most 1,024 bytes",
+    ),
+    (
+        S3ErrorCode::InvalidPolicyDocument,
+        "the policy of the form cannot be read. Perhaps a number is in quotes",
+    ),
+    (
+        S3ErrorCode::SignatureDoesNotMatch,
+        "the signature is wrong. Check the secret key, and that no proxy changes the path or the header Host",
+    ),
+];
 
 /// The XML of an error with one more element, whose text must need no escapes.
 fn with_element(error: &str, name: &str, text: impl Display) -> String {
@@ -274,6 +305,17 @@ mod tests {
         let text = String::from_utf8(to_bytes(body, ERROR_BYTES_MAX).await?.into())?;
         assert!(text.contains("InvalidArgument</Code><Message>é&amp;"));
         assert!(text.contains("é...</Message><RequestId>"));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn advice_replaces_a_general_message() -> anyhow::Result<()> {
+        for (code, advice) in ADVICE {
+            let error = s3s::S3Error::new(code).to_http_response()?;
+            let body = rewrite_error(error.map(Body::new), None).await.into_body();
+            let text = String::from_utf8(to_bytes(body, ERROR_BYTES_MAX).await?.into())?;
+            assert!(text.contains(advice), "{text}");
+        }
         Ok(())
     }
 

@@ -1,11 +1,13 @@
 //! Takes the bytes of a request, checks them, has them stored, and then names them in the log.
 
+use axum::http::StatusCode;
 use defish_core::limits::{INLINE_BYTES, PART_BYTES};
 use defish_core::model::{
     Condition, File, Holder, Named, Order, Path, PutFile, PutPart, UploadOf, UploadPart,
 };
 use futures_util::TryStreamExt as _;
-use s3s::{Body, S3Error, S3Result, s3_error};
+use s3s::stream::upload_stream::UploadStreamError;
+use s3s::{Body, S3Error, S3ErrorCode, S3Result, s3_error};
 use wire::listen::BODY_STOPPED;
 
 use super::checks::{Checks, as_header};
@@ -150,9 +152,17 @@ fn wrong_length(size: u64) -> S3Error {
 
 /// The answer when the body of a request cannot be read to its end.
 pub fn body_broke_off(error: impl std::fmt::Display) -> S3Error {
-    // Clients try again after this code, and give up the whole upload after the other one.
-    if error.to_string().contains(BODY_STOPPED) {
+    let error = error.to_string();
+    // Clients try again after this code, and give up the whole upload after the others.
+    if error.contains(BODY_STOPPED) {
         return s3_error!(RequestTimeout, "{BODY_STOPPED}. Try again");
+    }
+    if error == UploadStreamError::Sha256Mismatch.to_string() {
+        let code = S3ErrorCode::Custom("XAmzContentSHA256Mismatch".into());
+        let sentence = "the body does not have the signed x-amz-content-sha256. Nothing was stored";
+        let mut error = S3Error::with_message(code, sentence);
+        error.set_status_code(StatusCode::BAD_REQUEST);
+        return error;
     }
     s3_error!(
         IncompleteBody,

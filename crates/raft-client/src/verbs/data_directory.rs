@@ -58,7 +58,7 @@ fn copy_writers(folder: &Path, file: &File) -> io::Result<()> {
     list.truncate(length);
     let (of_folder, of_file) = (folder.metadata()?, file.metadata()?);
     // A header of four bytes is followed by entries of eight. Byte 0 is the kind, and byte 2 has the bits to read (4) and write (2).
-    for entry in list[4..].chunks_exact_mut(8) {
+    for entry in list[4..].as_chunks_mut::<8>().0 {
         let is_other_group = entry[0] == OWNING_GROUP && of_file.gid() != of_folder.gid();
         entry[2] = if entry[2] & 2 == 0 || is_other_group {
             0

@@ -228,11 +228,10 @@ impl<'a> Search<'a> {
         let mut candidates = Vec::new();
         let mut first_return = Time::MAX;
         // All operations before `first_missing` are placed.
-        for number in placed.first_missing..self.answered.len() {
+        for (number, operation) in self.answered.iter().enumerate().skip(placed.first_missing) {
             if placed.contains(number) {
                 continue;
             }
-            let operation = &self.answered[number];
             if operation.invoked > first_return {
                 break;
             }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, anyhow, ensure};
 use raft_disk::{Disk, DiskFile};
 use redb::{
-    Database, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, StorageBackend,
-    TableDefinition, TableError, Value,
+    BackendError, Database, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _,
+    ReadableTable as _, StorageBackend, TableDefinition, TableError, Value,
 };
 use state_machine_sdk::StorageError;
 use state_machine_sdk::stored::{EachItem, Item};
@@ -119,27 +119,27 @@ fn cannot(action: &str, folder: &dyn Disk, name: &str, error: io::Error) -> Stor
 pub(super) struct Backend(pub Arc<dyn DiskFile>);
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.0.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         match self.0.read_at(offset, out)? {
             read if read == out.len() => Ok(()),
-            _ => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
         }
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.0.set_len(length)
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_len(length)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync()?)
     }
 
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, bytes)
+    fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write_at(offset, bytes)?)
     }
 }
 
@@ -203,7 +203,7 @@ fn each_pair<K: Key + 'static>(
     each: &mut EachPair<'_, K>,
 ) -> anyhow::Result<()> {
     if let Some(table) = open_table(transaction, table)? {
-        for pair in table.range::<K::SelfType<'_>>(..)? {
+        for pair in table.range(..)? {
             let (key, value) = pair?;
             each(key.value(), value.value())?;
         }
