@@ -46,7 +46,7 @@ impl FromStr for Endpoint {
     /// Reads an endpoint: a host or an IP address, with or without a port.
     fn from_str(text: &str) -> Result<Self, ClientError> {
         let text = text.trim();
-        let plain = text.strip_prefix("http://").unwrap_or(text);
+        let plain = text.trim_prefix("http://");
         let (host, port) = host_and_port(plain.trim_end_matches('/')).ok_or_else(|| {
             let sentence = "is no endpoint: write host, host:port, or [IPv6]:port";
             ClientError::Usage(format!("{text:?} {sentence}"))

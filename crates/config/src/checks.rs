@@ -91,7 +91,7 @@ pub(crate) fn split_host(text: &str) -> Option<(String, Option<u16>)> {
         None => (text, None),
         Some((host, port)) => (host, Some(port.parse::<NonZeroU16>().ok()?.get())),
     };
-    if let Some(inner) = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+    if let Some(inner) = host.strip_circumfix('[', ']') {
         let ip: std::net::Ipv6Addr = inner.parse().ok()?;
         return Some((ip.to_string(), port));
     }

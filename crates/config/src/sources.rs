@@ -267,7 +267,7 @@ fn read_object(path: &Path) -> Result<Object, String> {
         format!("is not UTF-8 at byte {offset}: save it as UTF-8")
     })?;
     // Some editors begin a UTF-8 file with a byte order mark, which JSON does not allow.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = text.trim_prefix('\u{feff}');
     serde_json::from_str(text)
         .map_err(|error| format!("is not a JSON object of keys and values: {error}"))
 }

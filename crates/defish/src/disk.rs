@@ -459,6 +459,8 @@ fn ids_in(folder: &Path) -> io::Result<Ids> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::assert_matches;
+
     use defish_core::keeper::Pace;
     use futures_util::FutureExt as _;
 
@@ -647,7 +649,7 @@ mod tests {
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
         fs::write(disk.path(1), "put back").unwrap();
         let copied = store(&disk, 1, b"put back").await;
-        assert!(matches!(copied, Err(NotStored::Exists)));
+        assert_matches!(copied, Err(NotStored::Exists));
         assert_eq!(
             (disk.list(0..=9, 9).len(), disk.take_arrived()),
             (1, vec![1])

@@ -480,6 +480,7 @@ fn refused(sentence: &str) -> IndexError {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
     use std::cell::RefCell;
     use std::future::ready;
 
@@ -525,7 +526,7 @@ mod tests {
             connection
         };
         let (answer, _) = tokio::join!(index.put_entry(1, Order::CloseTicket(())), stop);
-        assert!(matches!(answer, Err(IndexError::Unknown(why)) if why.contains("stopping")));
+        assert_matches!(answer, Err(IndexError::Unknown(why)) if why.contains("stopping"));
     }
 
     #[test]
@@ -542,7 +543,7 @@ mod tests {
     async fn an_unknown_outcome_does_not_say_that_nothing_was_written() {
         let doubt = Some("no answer came".to_owned());
         let answer = until_known(Duration::ZERO, doubt, || ready(unwritten())).await;
-        assert!(matches!(answer, Err(IndexError::Unknown(why)) if why == "no answer came"));
+        assert_matches!(answer, Err(IndexError::Unknown(why)) if why == "no answer came");
     }
 
     #[tokio::test]
@@ -551,12 +552,12 @@ mod tests {
         let (answer, left) = heard(vec![Ok(Reply::Made(7)), unwritten(), unknown()]).await;
         assert_eq!((answer.unwrap(), left), (Reply::Made(7), 0));
         let (answer, left) = heard(vec![Ok(Reply::Made(7)), unwritten()]).await;
-        assert!(matches!(answer, Err(IndexError::NoAnswer(_))), "{answer:?}");
+        assert_matches!(answer, Err(IndexError::NoAnswer(_)));
         assert_eq!(left, 1, "nothing was written, so the caller decides");
         for why in [Why::TicketEnded, Why::TooFewHolders] {
             let refusal = Err(IndexError::Refused(Refusal::new(why, "")));
             let (answer, _) = heard(vec![refusal, unknown()]).await;
-            assert!(matches!(answer, Err(IndexError::Unknown(_))), "{answer:?}");
+            assert_matches!(answer, Err(IndexError::Unknown(_)));
         }
     }
 }

@@ -231,6 +231,7 @@ impl CommandLine {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
 
@@ -265,8 +266,8 @@ mod tests {
             read("GET k --timeout 500ms").timeout,
             Duration::from_millis(500)
         );
-        assert!(matches!(read("--endpoints PUT GET PUT").verb, Verb::Get(_)));
-        assert!(matches!(read("BENCH GET --stale").verb, Verb::Bench(_)));
+        assert_matches!(read("--endpoints PUT GET PUT").verb, Verb::Get(_));
+        assert_matches!(read("BENCH GET --stale").verb, Verb::Bench(_));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 #[cfg(feature = "mutants")]
 mod a_mutant;
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::sessions::{
@@ -161,10 +163,7 @@ fn hashes_are_in_snapshots_when_all_programs_read_them() {
     assert_eq!(table.table.encode(), late.table.encode());
     table.table = again(&table);
     assert_eq!(table.table, late.table);
-    assert!(matches!(
-        table.admit(other_command(session, 1)),
-        Admission::Known(_)
-    ));
+    assert_matches!(table.admit(other_command(session, 1)), Admission::Known(_));
     assert_eq!(table.admit(other_command(session, 2)), TAKEN);
 }
 
@@ -175,8 +174,8 @@ fn sequences_may_commit_out_of_order() {
     let session = table.register();
     assert!(is_run(&table.run(session, 7, 6)));
     assert!(is_run(&table.run(session, 6, 6)));
-    assert!(matches!(table.run(session, 7, 6), Admission::Known(_)));
-    assert!(matches!(table.run(session, 6, 6), Admission::Known(_)));
+    assert_matches!(table.run(session, 7, 6), Admission::Known(_));
+    assert_matches!(table.run(session, 6, 6), Admission::Known(_));
 }
 
 /// Rule: exactly once. What the client has acknowledged is forgotten, and stale from then on.
@@ -192,7 +191,7 @@ fn what_is_acknowledged_is_stale() {
         acked_below: 4,
     });
     assert_eq!(table.run(session, 3, 0), STALE);
-    assert!(matches!(table.run(session, 4, 0), Admission::Known(_)));
+    assert_matches!(table.run(session, 4, 0), Admission::Known(_));
     assert!(is_run(&table.run(session, 6, 6)));
     assert_eq!(
         table.run(session, 5, 4),
@@ -221,18 +220,12 @@ fn the_window_is_bounded() {
     }
     // Sequences at the end of the range are no trouble.
     assert!(is_run(&table.run(session, u64::MAX, 0)));
-    assert!(matches!(
-        table.run(session, u64::MAX, 0),
-        Admission::Known(_)
-    ));
+    assert_matches!(table.run(session, u64::MAX, 0), Admission::Known(_));
     table.admit(Payload::KeepAlive {
         session,
         acked_below: u64::MAX,
     });
-    assert!(matches!(
-        table.run(session, u64::MAX, 0),
-        Admission::Known(_)
-    ));
+    assert_matches!(table.run(session, u64::MAX, 0), Admission::Known(_));
 }
 
 /// Rule: window of a session. A client that acknowledges nothing may go on as long as all that it pushes out was applied.

@@ -2,6 +2,7 @@
 //! peers do nothing but what the test says.
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -346,10 +347,7 @@ fn a_session_needs_a_place() {
     bench.rest.sessions = MAX_SESSIONS - 2;
     let two = vec![Payload::RegisterSession, Payload::RegisterSession];
     assert_eq!(bench.round(two), [1]);
-    assert!(matches!(
-        bench.answers[..],
-        [Answer::Refused(Refusal::Overloaded)]
-    ));
+    assert_matches!(bench.answers[..], [Answer::Refused(Refusal::Overloaded)]);
 }
 
 #[test]

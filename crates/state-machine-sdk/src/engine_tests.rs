@@ -5,6 +5,7 @@
 #[path = "../../tests/sdk/machines.rs"]
 pub(crate) mod machines;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
@@ -323,14 +324,14 @@ fn a_panic_ends_a_machine_in_memory_for_memory_cannot_be_rolled_back() {
         panic!("the machine went on");
     };
     assert!(error.to_string().contains("panicked at entry 2"), "{error}");
-    assert!(matches!(
+    assert_matches!(
         engine.execute(&batch(1, 2, &["1"])),
         Err(Failure::Storage(_))
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         crate::engine::query(&*machine, b""),
         Err(Failure::Storage(_))
-    ));
+    );
 }
 
 #[test]
@@ -339,10 +340,10 @@ fn a_query_that_panics_harms_nobody() {
     let mut engine = Engine::open(machine.clone(), Limits::default()).unwrap();
     engine.handshake(&hello(1)).unwrap();
     engine.execute(&batch(1, 1, &["3"])).unwrap();
-    assert!(matches!(
+    assert_matches!(
         crate::engine::query(&*machine, b"panic"),
         Err(Failure::Refused(Refusal::QueryPanicked(_)))
-    ));
+    );
     assert_eq!(
         crate::engine::query(&*machine, b""),
         Ok((1, Outcome::ok("3")))
@@ -376,16 +377,13 @@ fn another_term_at_an_applied_index_is_another_history() {
         .unwrap();
     let mut other = batch(1, 3, &["1"]);
     other.entries[0].entry.term = 2;
-    assert!(matches!(
+    assert_matches!(
         refusal(engine.execute(&other)),
         Refusal::OtherHistory { .. }
-    ));
+    );
     let mut falling = batch(1, 4, &["1"]);
     falling.entries[0].entry.term = 0;
-    assert!(matches!(
-        refusal(engine.execute(&falling)),
-        Refusal::Malformed(_)
-    ));
+    assert_matches!(refusal(engine.execute(&falling)), Refusal::Malformed(_));
 }
 
 #[test]
@@ -394,10 +392,10 @@ fn a_failed_commit_is_a_failed_storage_and_changes_nothing_here() {
     let mut engine = engine(ledger.clone());
     engine.handshake(&hello(1)).unwrap();
     ledger.fail_next_commit();
-    assert!(matches!(
+    assert_matches!(
         engine.execute(&batch(1, 1, &["1"])),
         Err(Failure::Storage(_))
-    ));
+    );
     assert_eq!(engine.header().applied_index, 0);
 }
 

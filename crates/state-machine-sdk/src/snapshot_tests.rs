@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::io::Read;
 use std::sync::Arc;
@@ -421,7 +422,7 @@ fn a_commit_of_a_restore_that_fails_is_a_failed_storage() {
     let state = ledger.state();
     ledger.fail_next_commit();
     let failed = restore(&mut engine, &nine(), &[chunk(0, b"8\n", true)]);
-    assert!(matches!(failed, Err(Failure::Storage(_))), "{failed:?}");
+    assert_matches!(failed, Err(Failure::Storage(_)));
     assert_eq!(engine.header().applied_index, 1);
     assert_eq!(ledger.state(), state);
 }
@@ -550,11 +551,11 @@ fn no_snapshot_is_written_that_is_too_large_to_be_read() {
         return; // This machine does not give out so much memory, even if it stays unused.
     }
     let written = Volatile::new(Huge).export(&mut |_| Ok(()), &mut std::io::sink());
-    assert!(matches!(written, Err(crate::TransferError::Content(_))));
+    assert_matches!(written, Err(crate::TransferError::Content(_)));
 }
 
 #[test]
 fn a_query_whose_answer_was_dropped_is_no_success() {
     let (_, outcome) = query(&Volatile::new(Huge), b"all").unwrap();
-    assert!(matches!(outcome, Outcome::Rejected(why) if why.contains("was dropped")));
+    assert_matches!(outcome, Outcome::Rejected(why) if why.contains("was dropped"));
 }

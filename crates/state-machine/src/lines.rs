@@ -481,7 +481,7 @@ impl Program {
             (parsed.kind.as_bytes(), content)
         } else {
             // Plain text: the kind, a space, and the content. The line may have ended with CR LF.
-            let answer = answer.strip_suffix(b"\r").unwrap_or(answer);
+            let answer = answer.trim_suffix(b"\r");
             let mut parts = answer.splitn(2, |byte| *byte == b' ');
             let kind = parts.next().unwrap_or_default();
             (kind, parts.next().unwrap_or_default().to_vec())

@@ -1,5 +1,6 @@
 //! Tests the library with fake nodes that hang, break connections, redirect, or belong to another cluster.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -589,7 +590,7 @@ async fn endpoints_of_two_clusters_are_refused_at_first_contact() {
     let mut two = one.clone();
     let (first, second) = tokio::join!(one.put_entry(ENTRY), two.put_entry(ENTRY));
     for end in [first, second, one.put_entry(ENTRY).await] {
-        assert!(matches!(end, Err(ClientError::OtherCluster(_))), "{end:?}");
+        assert_matches!(end, Err(ClientError::OtherCluster(_)));
     }
     for node in nodes {
         assert_eq!(*node.node.registered.lock().unwrap(), 0);
@@ -611,7 +612,7 @@ async fn endpoints_that_are_far_away_are_compared_before_a_write() {
         node.node.status_delays.lock().unwrap().extend(delays);
     }
     let end = client(&[&ours, &other], 5000).put_entry(ENTRY).await;
-    assert!(matches!(end, Err(ClientError::OtherCluster(_))), "{end:?}");
+    assert_matches!(end, Err(ClientError::OtherCluster(_)));
     assert!(ours.entries().is_empty() && other.entries().is_empty());
 }
 

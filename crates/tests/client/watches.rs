@@ -1,5 +1,6 @@
 //! Tests watches with fake nodes that die, repeat changes, or no longer keep them.
 
+use std::assert_matches;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -100,10 +101,7 @@ async fn compacted_is_the_answer_only_when_no_node_knows_more() {
     let mut watch = client.watch("WATCH".into(), 5);
     assert_eq!(next(&mut watch).await.unwrap(), changes(5, &["a"]));
     let error = next(&mut watch).await.unwrap_err();
-    assert!(
-        matches!(error, ClientError::Compacted { first: 20, .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, ClientError::Compacted { first: 20, .. });
 }
 
 #[tokio::test]
@@ -130,10 +128,7 @@ async fn compacted_is_not_the_answer_while_a_node_that_may_know_more_is_away() {
     drop(second);
     let error = next(&mut client.watch("WATCH".into(), 5)).await;
     let error = error.unwrap_err();
-    assert!(
-        matches!(error, ClientError::Compacted { first: 30, .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, ClientError::Compacted { first: 30, .. });
     assert!(begun.elapsed() >= Duration::from_millis(400));
 }
 
@@ -146,10 +141,7 @@ async fn compacted_is_the_answer_when_the_time_ends_in_a_question() {
     drop(second);
     let error = next(&mut client.watch("WATCH".into(), 5)).await;
     let error = error.unwrap_err();
-    assert!(
-        matches!(error, ClientError::Compacted { first: 30, .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, ClientError::Compacted { first: 30, .. });
     assert!(first.watched_from().len() > 1, "it was asked again");
 }
 
@@ -163,7 +155,7 @@ async fn a_watch_that_stands_for_a_while_and_tells_nothing_is_no_success() {
     let error = next(&mut client.watch("WATCH".into(), 5))
         .await
         .unwrap_err();
-    assert!(matches!(error, ClientError::TimedOut(_)), "{error:?}");
+    assert_matches!(error, ClientError::TimedOut(_));
     assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
@@ -184,7 +176,7 @@ async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
     ends_each_watch(&node);
     let mut one = client(&[&node], 700);
     let error = next(&mut one.watch("WATCH".into(), 5)).await.unwrap_err();
-    assert!(matches!(error, ClientError::TimedOut(_)), "{error:?}");
+    assert_matches!(error, ClientError::TimedOut(_));
     assert!(
         node.watched_from().len() < 200,
         "{}",
@@ -195,7 +187,7 @@ async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
     node.will_tell(vec![Err(refusal(ErrorKind::Unsupported, "no watches"))]);
     let mut one = client(&[&node], 5000);
     let error = next(&mut one.watch("WATCH".into(), 5)).await.unwrap_err();
-    assert!(matches!(error, ClientError::Invalid(_)), "{error:?}");
+    assert_matches!(error, ClientError::Invalid(_));
 
     let node = Fake::start().await;
     node.will_tell(vec![told(4, &[]), told(5, &["a"])]);
@@ -204,10 +196,7 @@ async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
     next(&mut watch).await.unwrap();
     drop(node);
     let error = next(&mut watch).await.unwrap_err();
-    assert!(
-        matches!(error, ClientError::NoNodeAnswered { .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, ClientError::NoNodeAnswered { .. });
 }
 
 #[tokio::test]
@@ -224,7 +213,7 @@ async fn two_clusters_are_never_mixed_up() {
     next(&mut watch).await.unwrap();
     drop(first);
     let error = next(&mut watch).await.unwrap_err();
-    assert!(matches!(error, ClientError::OtherCluster(_)), "{error:?}");
+    assert_matches!(error, ClientError::OtherCluster(_));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Tests batches on one stream: the rules of Execute hold for each, and nothing runs after a refused batch.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -232,7 +233,7 @@ async fn a_sync_that_waits_for_one_that_fails_writes_nothing() {
     wait(&|| socket.exists()).await;
     drop(gate);
     let ended = stopped.await.unwrap();
-    assert!(matches!(ended, Err(ServeError::Storage(_))), "{ended:?}");
+    assert_matches!(ended, Err(ServeError::Storage(_)));
     assert_eq!(ledger.syncs(), synced);
 }
 

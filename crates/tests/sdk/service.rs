@@ -2,6 +2,7 @@
 
 // Tests hold the gate across awaits, so that calls hang.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -310,7 +311,7 @@ async fn a_panic_of_a_machine_in_memory_ends_it() {
     let sentence = refused(result, STOPPING);
     assert!(sentence.contains("panicked at entry 1"), "{sentence}");
     let ended = end_of(served.ended).await;
-    assert!(matches!(ended, Err(ServeError::Storage(_))), "{ended:?}");
+    assert_matches!(ended, Err(ServeError::Storage(_)));
 }
 
 #[tokio::test]
@@ -379,7 +380,7 @@ async fn a_command_that_hangs_does_not_keep_the_server_from_ending() {
     let gate = ledger.gate.lock().unwrap();
     let mut hanging = tokio::spawn(async move { execute(&mut client, batch(1, 1, &["5"])).await });
     still_waits_after(100, &mut hanging).await;
-    assert!(matches!(served.stop().await, Err(ServeError::StillBusy)));
+    assert_matches!(served.stop().await, Err(ServeError::StillBusy));
     // At this point a real process would end, and close its connections.
     hanging.abort();
     drop(gate);
@@ -443,10 +444,7 @@ async fn a_socket_that_was_left_behind_is_replaced_and_one_in_use_is_not() {
     assert!(!socket.exists(), "the socket is removed at the end");
 
     let _in_use = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    assert!(matches!(
-        serve_until_now().await,
-        Err(ServeError::Listen { .. })
-    ));
+    assert_matches!(serve_until_now().await, Err(ServeError::Listen { .. }));
     std::fs::remove_file(&socket).unwrap();
 
     std::fs::write(&socket, "precious").unwrap();

@@ -69,7 +69,7 @@ pub const ASK_AGAIN: &str = ". Within a session, ask again with the same sequenc
 /// The name of a kind, such as `NO_LEADER`.
 pub fn name_of(kind: ErrorKind) -> &'static str {
     let name = kind.as_str_name();
-    name.strip_prefix("ERROR_KIND_").unwrap_or(name)
+    name.trim_prefix("ERROR_KIND_")
 }
 
 /// An error status: the gRPC code that goes with the detail's kind, a sentence for people, and the detail for programs.

@@ -416,6 +416,8 @@ impl UnaryCaller {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::plan::tests::plan;
     use super::*;
 
@@ -425,7 +427,7 @@ mod tests {
     async fn as_many_calls_as_operations_and_none_after_the_time() {
         let phase = Phase::fill(&plan("put --keys 3"), PATIENCE);
         for key in 0..3 {
-            assert!(matches!(phase.next().await, Some((Call::Put(next), _)) if next == key));
+            assert_matches!(phase.next().await, Some((Call::Put(next), _)) if next == key);
         }
         assert!(phase.next().await.is_none());
         let mut phase = Phase::new(&plan("put --duration 1s"), PATIENCE);

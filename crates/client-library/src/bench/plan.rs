@@ -152,7 +152,7 @@ pub struct Plan {
 
 /// Reads a share: `90%` or `90`.
 fn percent(text: &str) -> Result<u8, String> {
-    let number = text.strip_suffix('%').unwrap_or(text).parse().ok();
+    let number = text.trim_suffix('%').parse().ok();
     let number = number.filter(|percent| *percent <= 100);
     number.ok_or_else(|| format!("{text:?} is no share: write 0% to 100%"))
 }

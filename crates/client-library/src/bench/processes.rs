@@ -262,7 +262,7 @@ fn listeners() -> Result<Vec<Listener>, String> {
 }
 
 fn inode_of(target: &str) -> Option<u64> {
-    let digits = target.strip_prefix("socket:[")?.strip_suffix(']')?;
+    let digits = target.strip_circumfix("socket:[", ']')?;
     digits.parse().ok()
 }
 

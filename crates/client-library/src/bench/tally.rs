@@ -194,6 +194,8 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
+
     use wire::raft::ErrorKind;
 
     use super::*;
@@ -275,7 +277,7 @@ mod tests {
             CallFailure::Silent,
         ));
         let failure = |writes| tally.failure(writes).unwrap();
-        assert!(matches!(failure(true), ClientError::OutcomeUnknown(_)));
-        assert!(matches!(failure(false), ClientError::TimedOut(_)));
+        assert_matches!(failure(true), ClientError::OutcomeUnknown(_));
+        assert_matches!(failure(false), ClientError::TimedOut(_));
     }
 }

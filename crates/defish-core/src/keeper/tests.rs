@@ -1,5 +1,7 @@
 //! Single decisions of the keeper. `crate::tests` has whole schedules.
 
+use std::assert_matches;
+
 use super::{jobs::BYTES_AT_ONCE, *};
 use crate::limits::{COPIES, RECORDS};
 use crate::model::*;
@@ -365,7 +367,7 @@ fn the_copy_for_a_store_that_is_gone_or_full_stays_in_its_zone() {
 #[test]
 fn a_copy_that_is_on_the_disk_needs_no_more_room() {
     let job = keeper_among(3, [500, 500, 220, 220]).job_for_unrecorded(1, spare());
-    assert!(matches!(job, Some((Job::Check(..), Some(_)))), "{job:?}");
+    assert_matches!(job, Some((Job::Check(..), Some(_))));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The index alone: listings, conditions, limits, and what other versions say.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::ops::Bound;
 use std::time::{Duration, UNIX_EPOCH};
@@ -504,7 +505,7 @@ fn later_versions_are_understood_or_refused() {
     let mut execute = |bytes: &[u8]| Defish.execute(&mut world.state, &entry, bytes).unwrap();
     // Field 100 is a command that nobody knows yet; "PUT a b" is for another program.
     for unknown in [&[0xa2, 0x06, 0x00][..], b"PUT a b", b""] {
-        assert!(matches!(execute(unknown), Outcome::Rejected(_)));
+        assert_matches!(execute(unknown), Outcome::Rejected(_));
     }
     // The same field within a command that is known.
     let mut known = Command::entry(0, Order::RevokeKey("k".to_owned()));

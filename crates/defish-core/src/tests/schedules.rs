@@ -1,5 +1,6 @@
 //! For each rule the events that break a store without it. The names are those of `RULES.md`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use state_machine_sdk::stored::{Keys, Program};
@@ -429,7 +430,7 @@ fn upload(world: &mut World, key: &str, tag: u32) -> (UploadOf, Complete) {
             file,
         }),
     );
-    assert!(matches!(begun, Reply::Named(_)), "{begun:?}");
+    assert_matches!(begun, Reply::Named(_));
     let of = UploadOf { path, upload };
     put_part(world, &of, tag);
     let complete = complete(of.clone(), "", tag);
@@ -864,10 +865,7 @@ fn parts_that_a_client_does_not_want_go() {
         put.part.number = number;
         put.part.size = 5 << 20;
         put.checksums = vec![number; 5];
-        assert!(matches!(
-            world.order(ticket, Order::PutPart(put)),
-            Reply::Named(_)
-        ));
+        assert_matches!(world.order(ticket, Order::PutPart(put)), Reply::Named(_));
     }
     let wanted = [1_u32, 3, 4].map(|number| UploadPart {
         number,

@@ -262,6 +262,7 @@ pub type WholePart = (Arriving, Vec<Bytes>, Caller);
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
     use std::sync::mpsc;
 
     use futures_util::FutureExt as _;
@@ -296,7 +297,7 @@ mod tests {
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
         store(&disk, 1, b"first").await.unwrap();
         let other = store(&disk, 1, b"other").await;
-        assert!(matches!(other, Err(NotStored::Exists)));
+        assert_matches!(other, Err(NotStored::Exists));
         assert_eq!(disk.read(1, 0, 5).unwrap(), &b"first"[..]);
     }
 
@@ -331,9 +332,9 @@ mod tests {
         for part in good {
             part.await.unwrap().unwrap();
         }
-        assert!(matches!(bad.await.unwrap(), Err(NotStored::NotWhole)));
+        assert_matches!(bad.await.unwrap(), Err(NotStored::NotWhole));
         let again = store(1, label(&1u64.to_le_bytes()).ending()).await;
-        assert!(matches!(again.unwrap(), Err(NotStored::Exists)));
+        assert_matches!(again.unwrap(), Err(NotStored::Exists));
         assert_eq!(disk.list(0..=u64::MAX, 99).len(), 32);
         assert_eq!(disk.read(31, 0, 8).unwrap(), &31u64.to_le_bytes()[..]);
         assert_eq!(
@@ -382,7 +383,7 @@ mod tests {
         part.write(&piece).unwrap();
         // What is still to come does not fit any more.
         part.size = disk.room().unwrap().0;
-        assert!(matches!(part.write(&piece), Err(NotStored::Full)));
+        assert_matches!(part.write(&piece), Err(NotStored::Full));
     }
 
     #[test]

@@ -78,6 +78,7 @@ fn room_of(about: &StatVfs) -> (u64, u64) {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
+    use std::assert_matches;
     use std::fs;
     use std::sync::Arc;
 
@@ -112,11 +113,11 @@ mod tests {
             disk.note_failed_write(Errno::MFILE.into());
             assert!(disk.is_writable(Instant::now()));
             let refused = store(&disk, 1, b"meow").await;
-            assert!(matches!(refused, Err(NotStored::Disk(_))), "{refused:?}");
+            assert_matches!(refused, Err(NotStored::Disk(_)));
             assert!(!disk.is_writable(Instant::now()), "{broken}");
             assert_eq!(disk.room_to_report().unwrap().1, 0);
             let next = store(&disk, 2, b"meow").await;
-            assert!(matches!(next, Err(NotStored::FailedLately)), "{next:?}");
+            assert_matches!(next, Err(NotStored::FailedLately));
             assert!(disk.is_writable(Instant::now() + FULL_AFTER_FAILED_WRITE));
         }
     }

@@ -38,7 +38,7 @@ fn find_file(form: &[u8]) -> Option<usize> {
 /// Makes a form ready for the S3 library, which then judges it by its policy. `bucket` is the one in the address.
 pub fn prepare(form: Bytes, bucket: &str) -> S3Result<Bytes> {
     // The library allows one empty line before the first boundary.
-    let (fields, file) = split_at_file(form.strip_prefix(b"\r\n").unwrap_or(&form));
+    let (fields, file) = split_at_file(form.trim_prefix(b"\r\n"));
     let (boundary, _) = fields.split_once("\r\n").ok_or_else(|| {
         let sentence =
             "the form needs fields in UTF-8, and then a field named file. Nothing was stored";

@@ -197,7 +197,7 @@ fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> S3Result<Option<T>
 /// The bucket and the name in a path, as addresses have them.
 pub fn split_path(path: &str) -> (String, String) {
     let path = percent_decode_str(path).decode_utf8_lossy();
-    let path = path.strip_prefix('/').unwrap_or(&path);
+    let path = path.trim_prefix('/');
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     (bucket.to_owned(), key.to_owned())
 }

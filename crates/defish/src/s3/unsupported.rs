@@ -83,7 +83,7 @@ pub fn check_request(request: &Request) -> S3Result<()> {
 fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
-    let is_stored = STORED_HEADERS.contains(&name.strip_prefix("response-").unwrap_or(name));
+    let is_stored = STORED_HEADERS.contains(&name.trim_prefix("response-"));
     if is_condition_or_source(name) || HEADER_PREFIXES.iter().any(|it| name.starts_with(it)) {
         request.header(name) == Some(value)
     } else if name.starts_with("x-amz-") || name == "content-md5" {

@@ -128,7 +128,7 @@ impl Check {
         let text = self.commands.as_ref().map(read).transpose()?;
         let text = Bytes::from(text.unwrap_or_else(|| COMMANDS.into()));
         let lines = text.split(|byte| *byte == b'\n');
-        let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+        let lines = lines.map(|line| line.trim_suffix(b"\r"));
         let lines = lines.filter(|line| !line.is_empty());
         let commands: Vec<Bytes> = lines.map(|line| text.slice_ref(line)).collect();
         if !(1..=COMMANDS_MAX).contains(&commands.len()) {

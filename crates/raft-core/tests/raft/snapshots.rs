@@ -1,5 +1,6 @@
 //! Log compaction (§7), and how a peer that is too far behind catches up.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use crate::one::*;
@@ -437,7 +438,7 @@ fn an_append_that_begins_before_the_base() {
     assert_eq!(committed(&effects), Some(12));
     assert_eq!(one.raft.last(), at(12, 3));
     let effects = one.hear(1, append(3, at(4, 1), &[1, 2], 12));
-    assert!(matches!(outcome(&effects), Some(AppendOutcome::Durable { index }) if index >= 6));
+    assert_matches!(outcome(&effects), Some(AppendOutcome::Durable { index }) if index >= 6);
     let effects = one.hear(1, append(3, at(8, 2), &[2, 3, 3], 12));
     let nonsense = |e: &Effect| matches!(e, Effect::Event(Event::Nonsense { .. }));
     assert!(

@@ -46,7 +46,7 @@ fn partial_name(offer: &SnapshotOffer) -> String {
 
 /// The offer in the name of a partial file.
 pub(super) fn offer_of(name: &str) -> Option<SnapshotOffer> {
-    let digits = name.strip_prefix(RECEIVING)?.strip_suffix(".tmp")?;
+    let digits = name.strip_circumfix(RECEIVING, ".tmp")?;
     let mut fields = digits.split('-');
     let mut field = || u64::from_str_radix(fields.next()?, 16).ok();
     let offer = SnapshotOffer {

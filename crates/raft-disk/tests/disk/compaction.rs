@@ -1,5 +1,6 @@
 //! A log that gives up its beginning for a snapshot.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -466,7 +467,7 @@ fn an_install_waits_for_room() {
     disk.set_capacity(Some(disk.used()));
     let group = [script.write(), install(&mut script, &meta)];
     for _ in 0..2 {
-        assert!(matches!(log.write(&group), Err(WriteError::Full(_))));
+        assert_matches!(log.write(&group), Err(WriteError::Full(_)));
     }
     assert_eq!(reader.read(1, Index::MAX, usize::MAX).unwrap(), []);
     let crashed = disk.fork();

@@ -1,5 +1,7 @@
 //! Bytes that change after they were stored.
 
+use std::assert_matches;
+
 use raft_disk::{Disk, OpenError, SimDisk};
 
 use crate::model::{Model, Script, files, last_segment, nothing, open};
@@ -283,7 +285,7 @@ fn segments_must_be_complete_and_in_place() {
     for (a, b) in [(0, 1), (1, 2), (0, 2)] {
         let disk = built.disk.fork();
         disk.put(names[a], &files[names[b]]);
-        assert!(matches!(open(&disk), Err(OpenError::Damaged { .. })));
+        assert_matches!(open(&disk), Err(OpenError::Damaged { .. }));
     }
     // The same segment of another log: the same number, length and content, and another life.
     let other = SimDisk::new(99);

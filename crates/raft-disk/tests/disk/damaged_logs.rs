@@ -1,5 +1,6 @@
 //! What is left of promises behind damage in a log, and how the log goes on (rule: damaged log).
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use raft_core::repair::{Answer, Repair, Step};
@@ -111,7 +112,7 @@ fn a_vote_outlives_the_repair() {
     let intact = Position { index: 1, term: 1 };
     for wrong in [vec![], vec![entry(3, 7)], vec![entry(2, 7), entry(3, 7)]] {
         let refused = damaged_log.mend(&disk, intact, &wrong);
-        assert!(matches!(refused, Err(RepairError::Invalid(_))));
+        assert_matches!(refused, Err(RepairError::Invalid(_)));
     }
     damaged_log.mend(&disk, intact, &[entry(2, 7)]).unwrap();
     disk.crash_losing_all_unsynced();
@@ -263,7 +264,7 @@ fn what_was_never_committed_gives_way() {
         elsewhere,
         vec![entry(4, 9)],
     );
-    assert!(matches!(refused, Err(RepairError::Invalid(_))));
+    assert_matches!(refused, Err(RepairError::Invalid(_)));
 }
 
 /// A log whose uncommitted entries are replaced now and then by those of a new leader: its groups, and what it is at the end.

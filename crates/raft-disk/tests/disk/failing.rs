@@ -1,5 +1,6 @@
 //! Disks that refuse: full, failing, read-only.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -37,7 +38,7 @@ fn a_full_disk_is_an_answer() {
         let (mut store, group, known) = fill(&disk, &mut script);
         let error = store.write(&group).unwrap_err();
         assert!(error.to_string().contains("the disk is full"), "{error}");
-        assert!(matches!(error, WriteError::Full(_)));
+        assert_matches!(error, WriteError::Full(_));
         assert_eq!(store.last(), known.last());
         assert!(disk.used() <= 3 * SEGMENT_BYTES);
 
@@ -126,7 +127,7 @@ fn a_truncation_that_waits_for_room_is_in_force() {
     write.truncate_from = Some(5);
     write.entries = vec![entry.clone()];
     let writes = [write];
-    assert!(matches!(store.write(&writes), Err(WriteError::Full(_))));
+    assert_matches!(store.write(&writes), Err(WriteError::Full(_)));
     assert_eq!(reader.read(1, 100, usize::MAX).unwrap().len(), 4);
     assert_eq!(store.write(&writes).unwrap().last, entry.position());
     assert_eq!(reader.read(5, 100, usize::MAX).unwrap(), [entry]);
@@ -291,7 +292,7 @@ fn a_full_disk_does_not_keep_the_thread_from_ending() {
     let (reports, reported) = channel();
     let thread = DiskThread::spawn(store, move |report| reports.send(report).unwrap()).unwrap();
     thread.submit(hard_state(1)).unwrap();
-    assert!(matches!(reported.recv().unwrap(), Err(WriteError::Full(_))));
+    assert_matches!(reported.recv().unwrap(), Err(WriteError::Full(_)));
     thread.submit(hard_state(2)).unwrap();
     assert!(thread.shutdown().is_some());
     assert!(reported.recv().is_err(), "nothing else was reported");
@@ -313,15 +314,10 @@ fn a_failed_disk_ends_the_thread() {
     thread.submit(hard_state(1)).unwrap();
     assert_eq!(reported.recv().unwrap().unwrap().sequence, 1);
     thread.submit(hard_state(2)).unwrap();
-    assert!(matches!(
-        reported.recv().unwrap(),
-        Err(WriteError::Poisoned(_))
-    ));
+    assert_matches!(reported.recv().unwrap(), Err(WriteError::Poisoned(_)));
     // The report's sender goes when the thread ends: then it is over for certain.
     assert!(reported.recv().is_err());
-    assert!(
-        matches!(thread.submit(hard_state(3)), Err(SubmitError::Stopped(w)) if w.sequence == 3)
-    );
+    assert_matches!(thread.submit(hard_state(3)), Err(SubmitError::Stopped(w)) if w.sequence == 3);
 }
 
 /// While the disk hangs, what waits is bounded, and the answer is immediate.
@@ -346,7 +342,7 @@ fn the_queue_is_bounded() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused, SubmitError::QueueFull(ref write) if write.sequence == taken + 1));
+    assert_matches!(refused, SubmitError::QueueFull(ref write) if write.sequence == taken + 1);
     assert_eq!(taken as usize, raft_disk::MAX_QUEUED_WRITES);
     drop(leave);
     assert!(thread.shutdown().is_some());

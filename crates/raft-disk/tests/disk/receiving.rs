@@ -1,5 +1,6 @@
 //! Snapshots of other nodes, with everything that may happen on the way.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 
 use raft_core::{ClusterId, Position};
@@ -145,19 +146,13 @@ fn another_offer_takes_the_place_of_the_first() {
     one.append(&bytes[..300]).unwrap();
     let mut two = store.receive(second, CLUSTER, LIMIT).unwrap();
     assert_eq!((two.offset(), half_made(&disk).len()), (0, 1));
-    assert!(matches!(
-        one.append(&bytes[300..]),
-        Err(SnapshotError::GivenUp)
-    ));
-    assert!(matches!(one.finish(accepted), Err(SnapshotError::GivenUp)));
+    assert_matches!(one.append(&bytes[300..]), Err(SnapshotError::GivenUp));
+    assert_matches!(one.finish(accepted), Err(SnapshotError::GivenUp));
     two.append(&others[..300]).unwrap();
     // The same offer, from another peer: it goes on, and the one before is out.
     let mut three = store.receive(second, CLUSTER, LIMIT).unwrap();
     assert_eq!(three.offset(), 300);
-    assert!(matches!(
-        two.append(&others[300..]),
-        Err(SnapshotError::GivenUp)
-    ));
+    assert_matches!(two.append(&others[300..]), Err(SnapshotError::GivenUp));
     three.append(&others[300..]).unwrap();
     three.finish(accepted).unwrap();
     check_newest(&store).unwrap();
@@ -209,7 +204,7 @@ fn what_was_not_offered_is_refused() {
     assert_eq!(receiver.offset(), 400);
     let error = receiver.append(&bytes).unwrap_err();
     assert!(matches!(error, SnapshotError::NotAsOffered(_)), "{error}");
-    assert!(matches!(receiver.append(&[1]), Err(SnapshotError::GivenUp)));
+    assert_matches!(receiver.append(&[1]), Err(SnapshotError::GivenUp));
     assert!(disk.list().unwrap().is_empty());
     // A sound one, which is another than was offered, or of another cluster.
     for offer in [

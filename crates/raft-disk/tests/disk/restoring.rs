@@ -1,5 +1,6 @@
 //! Snapshots outside of nodes, and nodes that begin with one.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -514,5 +515,5 @@ fn an_empty_node_is_known() {
     assert!(!Identity::is_empty_on(&disk).unwrap());
     disk.put("identity", b"nonsense");
     let damaged = Identity::is_empty_on(&disk).unwrap_err();
-    assert!(matches!(damaged, IdentityError::Damaged { .. }));
+    assert_matches!(damaged, IdentityError::Damaged { .. });
 }

@@ -1,5 +1,6 @@
 //! Snapshots by themselves: taken, read, sent and received.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
@@ -71,10 +72,7 @@ fn what_was_given_up_is_none_any_more() {
     assert_eq!(check_newest(&store), Some(old.clone()));
     let damaged = store.damaged();
     assert_eq!((damaged.len(), damaged[0].position), (1, new.position));
-    assert!(matches!(
-        store.reader(new.position),
-        Err(SnapshotError::Missing(_))
-    ));
+    assert_matches!(store.reader(new.position), Err(SnapshotError::Missing(_)));
     store.retain(&[]).unwrap();
     assert!(
         disk.list().unwrap().contains(&file_of(&new)),
@@ -140,10 +138,10 @@ fn what_is_written_is_read() {
     let disk = SimDisk::new(1);
     let store = snapshots(&disk);
     assert_eq!(store.newest(), None);
-    assert!(matches!(
+    assert_matches!(
         store.reader(meta(1).position),
         Err(SnapshotError::Missing(_))
-    ));
+    );
     for length in (0..160).chain([1000, 10_000]) {
         let meta = meta(length + 1);
         let info = take(&store, &meta, length).unwrap();
@@ -485,8 +483,8 @@ fn what_is_not_finished_goes() {
         written: 3,
     });
     assert!(writer.append(&[1; 500]).is_err());
-    assert!(matches!(writer.append(&[1]), Err(SnapshotError::GivenUp)));
-    assert!(matches!(writer.finish(), Err(SnapshotError::GivenUp)));
+    assert_matches!(writer.append(&[1]), Err(SnapshotError::GivenUp));
+    assert_matches!(writer.finish(), Err(SnapshotError::GivenUp));
     assert_eq!(store.newest().unwrap().meta, meta(7));
     assert!(half_made(&disk).is_empty());
 }
@@ -545,10 +543,10 @@ fn only_what_is_asked_for_is_kept() {
     assert!(store.damaged().is_empty());
     assert_eq!(store.bytes_used(), disk.used());
     reader.verify().unwrap();
-    assert!(matches!(
+    assert_matches!(
         store.reader(metas[0].position),
         Err(SnapshotError::Missing(_))
-    ));
+    );
     store.retain(&[]).unwrap();
     assert_eq!(disk.list().unwrap(), [file_of(&metas[5])]);
     // A damaged one that would be the newest is kept for whoever wants to look at it, and replaced

@@ -1,6 +1,7 @@
 //! What is known of a node's promises when the folder that kept them is gone, or is an older copy (rule: lost
 //! data).
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use raft_core::receipts::{Receipt, Receipts};
@@ -299,7 +300,7 @@ fn a_log_that_gave_way_in_a_repair_is_no_older_copy() {
     node.write(None, None, &[1, 1]);
     node.keeper.renew().unwrap();
     let open = |member: &SimDisk| Node::open(short.fork(), member.fork(), 1).map(|_| ());
-    assert!(matches!(open(&node.member), Err(OpenError::MemoryLost(_))));
+    assert_matches!(open(&node.member), Err(OpenError::MemoryLost(_)));
     Witness::forget_end(&node.member).unwrap();
     open(&node.member).unwrap();
     // A copy of an earlier term is still recognized.
@@ -307,7 +308,7 @@ fn a_log_that_gave_way_in_a_repair_is_no_older_copy() {
     node.keeper.renew().unwrap();
     let member = node.member.fork();
     Witness::forget_end(&member).unwrap();
-    assert!(matches!(open(&member), Err(OpenError::MemoryLost(_))));
+    assert_matches!(open(&member), Err(OpenError::MemoryLost(_)));
     let witness = Witness::read(&node.member).unwrap();
     assert_eq!(witness.unwrap().node_id, NODE, "it still has made promises");
 }
@@ -340,7 +341,7 @@ fn an_older_copy_that_is_also_damaged_is_an_older_copy() {
             let Err(OpenError::MemoryLost(lost)) = opened else {
                 panic!("offset {offset}: {opened:?}");
             };
-            assert!(matches!(lost.missing, Missing::End { .. }));
+            assert_matches!(lost.missing, Missing::End { .. });
         }
     }
     assert!(repairable > 0);

@@ -1,4 +1,6 @@
 #![allow(clippy::unwrap_used)]
+use std::assert_matches;
+
 use raft_core::sessions::OutcomeKind;
 use raft_core::{Command, Configuration, NodeId, Payload, SessionTable, Version};
 
@@ -79,7 +81,7 @@ fn versions(highest: Version) -> Versions {
 
 /// A state machine that has applied so much says hello, and what it is asked next.
 fn hello(commits: &mut Commits, now: Time, here: &Here, applied: Position) -> Next {
-    assert!(matches!(commits.next(now, here), Next::Open(_)));
+    assert_matches!(commits.next(now, here), Next::Open(_));
     commits.opened(Hello {
         applied,
         batch_entries: usize::MAX,
@@ -157,7 +159,7 @@ fn no_snapshot_is_taken_while_outcomes_are_open() {
     commits.apply_state.admit(entries(sent.1 + 1, sent.1 + 1));
     commits.applied(sent.1, (0..10).map(|_| done()), |_, _, _| {});
     let next = commits.next(Time(0), &here);
-    assert!(matches!(next, Next::Wait { .. }), "{next:?}");
+    assert_matches!(next, Next::Wait { .. });
 }
 
 #[test]
@@ -184,7 +186,7 @@ fn an_epoch_ends_when_a_snapshot_took_the_place_of_the_log() {
     assert_eq!(batch(&mut commits, Time(0), &here, 110).0, 6);
     commits.unread(Time(0), &here);
     let over = commits.next(Time(0), &here);
-    assert!(matches!(over, Next::Close(Over::Ended(_))), "{over:?}");
+    assert_matches!(over, Next::Close(Over::Ended(_)));
     let next = commits.next(Time(0) + BACKOFF.1, &here);
     assert_eq!(next, Next::TakeUp(at(100)));
 }
@@ -199,7 +201,7 @@ fn a_complete_log_takes_the_place_of_a_damaged_snapshot() {
     commits.take_up(ApplyState::behind(table, 0, Default::default()));
     here.covered = 0;
     let over = hello(&mut commits, Time(0), &here, Position::ZERO);
-    assert!(matches!(over, Next::Close(Over::Ended(_))), "{over:?}");
+    assert_matches!(over, Next::Close(Over::Ended(_)));
     let later = Time(0) + BACKOFF.1;
     assert_eq!(
         hello(&mut commits, later, &here, Position::ZERO),
@@ -215,10 +217,7 @@ fn a_node_without_its_only_snapshot_fetches_another_before_anything_else() {
     let mut commits = Commits::new(1, (10, 1_000));
     assert_eq!(commits.next(Time(0), &here), Next::Fetch(100));
     let over = commits.next(Time(0), &here);
-    assert!(
-        matches!(over, Next::Close(Over::Unreachable(_))),
-        "{over:?}"
-    );
+    assert_matches!(over, Next::Close(Over::Unreachable(_)));
 }
 
 #[test]
@@ -232,7 +231,7 @@ fn an_entry_that_fails_alone_three_times_is_poison_until_it_is_skipped() {
         if (sent.0..=sent.1).contains(&3) {
             tried.push(sent);
             die_over(&mut commits, sent);
-            assert!(matches!(commits.next(now, &here), Next::Close(_)));
+            assert_matches!(commits.next(now, &here), Next::Close(_));
             now = now + BACKOFF.1;
             let applied = at(commits.apply_state.recorded);
             if let Next::Compare(_) = hello(&mut commits, now, &here, applied) {
@@ -325,10 +324,7 @@ fn a_replay_with_another_outcome_is_recorded_again() {
     };
     commits.applied(2, [done(), other], |_, _, _| ());
     let next = commits.next(Time(0), &here);
-    assert!(
-        matches!(&next, Next::Close(Over::Ended(why)) if why.contains("entry 2 again")),
-        "{next:?}"
-    );
+    assert_matches!(&next, Next::Close(Over::Ended(why)) if why.contains("entry 2 again"));
     restart(&mut commits, &here, 2);
     assert_eq!(batch(&mut commits, Time(0), &here, 2), (1, 2));
     apply(&mut commits, (1, 2));
@@ -401,11 +397,11 @@ fn a_full_state_machine_is_tried_again_and_answers_meanwhile() {
         no_room: true,
     });
     let full = commits.next(Time(0), &here);
-    assert!(matches!(full, Next::Close(Over::NoRoom(_))), "{full:?}");
+    assert_matches!(full, Next::Close(Over::NoRoom(_)));
     let until = Time(0) + ROOM_INTERVAL;
     assert_eq!(commits.next(Time(0), &here), wait(Index::MAX, until));
     commits.over(Over::Ended("it is gone".to_owned()));
-    assert!(matches!(commits.next(Time(0), &here), Next::Open(_)));
+    assert_matches!(commits.next(Time(0), &here), Next::Open(_));
 }
 
 #[test]
@@ -512,7 +508,7 @@ fn a_program_that_cannot_run_the_next_entry_gets_none() {
     commits.compared(Some(2));
     assert!(gets_none(commits.next(later, &here)));
     let later = later + UNUSABLE_INTERVAL;
-    assert!(matches!(commits.next(later, &here), Next::Open(_)));
+    assert_matches!(commits.next(later, &here), Next::Open(_));
     commits.opened(Hello {
         applied: at(4),
         batch_entries: usize::MAX,
@@ -555,7 +551,7 @@ fn a_snapshot_that_passes_a_poison_entry_ends_it() {
     commits.failing_entry.index = 3;
     commits.failing_entry.failures_in_a_row = POISON_ATTEMPTS;
     commits.over(Over::Unreachable("it has died".to_owned()));
-    assert!(matches!(commits.next(Time(0), &here), Next::Close(_)));
+    assert_matches!(commits.next(Time(0), &here), Next::Close(_));
     (here.first, here.covered) = (10, 9);
     take_in(&mut commits, Time(0) + BACKOFF.1, &here, at(2));
     assert_eq!(commits.poison(), None);

@@ -338,6 +338,8 @@ async fn ask_about_disks(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::assert_matches;
+
     use super::FoundingStep::{Found, Joining, Wait};
     use super::*;
 
@@ -356,7 +358,7 @@ mod tests {
     #[test]
     fn an_introducer_alone_never_founds() {
         let facts = introducer();
-        assert!(matches!(facts.decide(at(1_000_000)), Wait(_)));
+        assert_matches!(facts.decide(at(1_000_000)), Wait(_));
     }
 
     #[test]
@@ -364,7 +366,7 @@ mod tests {
         let mut facts = introducer();
         facts.see_empty(at(1000));
         facts.see_empty(at(2500));
-        assert!(matches!(facts.decide(at(2999)), Wait(_)));
+        assert_matches!(facts.decide(at(2999)), Wait(_));
         assert_eq!(facts.decide(at(3000)), Found { alone: false });
     }
 
@@ -444,7 +446,7 @@ mod tests {
         let mut second = FoundingFacts::new(true, false, WINDOW);
         second.see_members(false, false);
         second.see_empty(at(0));
-        assert!(matches!(second.decide(at(1_000_000)), Wait(_)));
+        assert_matches!(second.decide(at(1_000_000)), Wait(_));
     }
 
     #[test]
@@ -452,7 +454,7 @@ mod tests {
         let mut facts = introducer();
         facts.see_empty(at(0));
         facts.see_members(true, true);
-        assert!(matches!(facts.decide(at(9999)), Wait(_)));
+        assert_matches!(facts.decide(at(9999)), Wait(_));
         assert_eq!(facts.decide(at(10_000)), Found { alone: false });
     }
 
@@ -463,7 +465,7 @@ mod tests {
             facts.see_members(true, false);
             facts.see_empty(at(0));
             facts.see_earlier_cluster();
-            assert!(matches!(facts.decide(at(9999)), Wait(_)));
+            assert_matches!(facts.decide(at(9999)), Wait(_));
             assert_eq!(facts.decide(at(10_000)), Found { alone });
         }
     }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::assert_matches;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -163,10 +164,10 @@ fn what_is_not_understood_is_a_sentence_and_changes_nothing() {
 fn limits_of_the_key_and_of_what_is_shown() {
     let mut map = Map::default();
     let longest = vec![b'k'; MAX_KEY_BYTES];
-    assert!(matches!(
+    assert_matches!(
         map.run(&[b"PUT ", &longest[..], b" v"].concat()),
         Outcome::Ok(_)
-    ));
+    );
     let longer = vec![b'k'; MAX_KEY_BYTES + 1];
     for entry in [
         [b"PUT ", &longer[..], b" v"].concat(),
@@ -256,10 +257,7 @@ fn cas_sets_a_key_only_from_the_value_that_it_names() {
     // Bytes that are not UTF-8: plain, quoted, and in the error sentence.
     let mut map = Map::default();
     map.run(b"PUT k \xff \xfe");
-    assert!(matches!(
-        map.run(b"CAS k \"\xff \xfe\" \xfd"),
-        Outcome::Ok(_)
-    ));
+    assert_matches!(map.run(b"CAS k \"\xff \xfe\" \xfd"), Outcome::Ok(_));
     assert_eq!(map.ask(b"GET k"), Outcome::ok(&b"\xfd"[..]));
     let sentence = rejected(map.run(b"CAS k \xfe x"));
     assert!(
@@ -525,7 +523,7 @@ fn an_event_is_the_entry_that_would_do_it_and_its_topic_is_the_key() {
         (&b"k"[..], &b"PUT k two  words\n"[..])
     );
     let mut map = Map::default();
-    assert!(matches!(map.run(&put.data), Outcome::Ok(_)));
+    assert_matches!(map.run(&put.data), Outcome::Ok(_));
     assert_eq!(map.ask(b"GET k"), ok("two  words\n"));
     let empty = put_event(b"e", b"");
     assert!(
@@ -654,10 +652,10 @@ fn only_the_token_of_the_holder_renews_a_lock_or_gives_it_back() {
         "\"job\" is locked: \"10 host A\""
     );
     assert_eq!(map.run_at(12, 9_999, b"RENEW job 10 10"), ok(""));
-    assert!(matches!(
+    assert_matches!(
         map.run_at(13, 19_998, b"LOCK job 10 B"),
         Outcome::Rejected(_)
-    ));
+    );
     assert_eq!(map.run_at(14, 19_999, b"LOCK job 10 B"), ok("14"));
     let before = map.clone();
     for late in [
@@ -674,10 +672,10 @@ fn only_the_token_of_the_holder_renews_a_lock_or_gives_it_back() {
     // A lock that somebody has overwritten is lost.
     map.run_at(17, 20_000, b"LOCK job 10");
     map.run_at(18, 20_000, b"PUT job 17");
-    assert!(matches!(
+    assert_matches!(
         map.run_at(19, 20_000, b"RENEW job 17 10"),
         Outcome::Rejected(_)
-    ));
+    );
 }
 
 /// Rule: a renewal counts when it is applied. `raft-client lock --once-in` keeps the lock for an hour, and an earlier renewal

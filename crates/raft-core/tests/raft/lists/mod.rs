@@ -45,7 +45,7 @@ const LISTS: [(&str, usize, &str); 6] = [
 /// The rows of a list: a name, and what is said of it.
 fn rows(text: &str) -> Vec<(&str, &str)> {
     let rows = text.lines().filter_map(|line| {
-        let cells = line.strip_prefix("//! | ")?.strip_suffix(" |")?;
+        let cells = line.strip_circumfix("//! | ", " |")?;
         cells.split_once(" | ").filter(|(_, ours)| *ours != "here")
     });
     rows.collect()

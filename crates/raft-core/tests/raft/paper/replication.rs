@@ -1,5 +1,7 @@
 //! Log replication: §5.3.
 
+use std::assert_matches;
+
 use raft_core::message::*;
 use raft_core::*;
 
@@ -18,10 +20,8 @@ fn a_leader_appends_and_sends_at_once() {
         .map(|(to, a)| (to, a.previous))
         .collect();
     assert_eq!(sent, [(node(2), last), (node(3), last)]);
-    assert!(
-        matches!(effects.iter().find(|e| matches!(e, Effect::Accepted { .. })),
-        Some(Effect::Accepted { position, .. }) if *position == at(last.index + 1, one.raft.term()))
-    );
+    assert_matches!(effects.iter().find(|e| matches!(e, Effect::Accepted { .. })),
+        Some(Effect::Accepted { position, .. }) if *position == at(last.index + 1, one.raft.term()));
 }
 
 /// §5.3: committed once a majority holds it durably; the leader's own copy counts when its own disk

@@ -1,5 +1,7 @@
 //! Linearizable reads, as the tests of other implementations tell them.
 
+use std::assert_matches;
+
 use raft_core::*;
 
 use crate::few::{Few, Letter};
@@ -104,7 +106,7 @@ fn answered_reads_leave_nothing_behind() {
         let effects = one.step(Input::ReadIndex { request, deadline });
         let round = heartbeats(&effects)[0].1.round;
         let effects = one.hear_only(2, heartbeat_reply(term, round));
-        assert!(matches!(read_ready(&effects), Some((served, _)) if served == request));
+        assert_matches!(read_ready(&effects), Some((served, _)) if served == request);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Rule: agreed one after the other.
 
+use std::assert_matches;
+
 use raft_core::agreement::MAX_AGREEMENT_BYTES;
 use raft_core::*;
 
@@ -110,7 +112,7 @@ fn an_agreement_that_not_all_can_read_or_keep_is_refused() {
     let mut one = leader();
     let too_large = "x".repeat(MAX_AGREEMENT_BYTES + 1);
     let refused = agree(&mut one, 0, &too_large).unwrap_err();
-    assert!(matches!(refused, Refusal::TooLarge { .. }), "{refused:?}");
+    assert_matches!(refused, Refusal::TooLarge { .. });
     one.hear(3, older_program(&one, 4));
     assert_eq!(agree(&mut one, 0, ""), Err(Refusal::NotRead));
     assert_eq!(present(&one), (0, String::new()));

@@ -1,5 +1,7 @@
 //! Rules: messages. With them, the limits of what waits.
 
+use std::assert_matches;
+
 use raft_core::message::*;
 use raft_core::*;
 
@@ -37,7 +39,7 @@ fn a_refused_append_refreshes_the_timer() {
         let effects = one.wait(milliseconds(700));
         assert_eq!(vote_requests(&effects), []);
         let refused = outcome(&one.hear(2, append(1, at(50, 1), &[1], 0)));
-        assert!(matches!(refused, Some(AppendOutcome::Conflict { .. })));
+        assert_matches!(refused, Some(AppendOutcome::Conflict { .. }));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Rule: damaged log. A log that is damaged in its middle.
 
+use std::assert_matches;
+
 use raft_core::repair::{Answer, Lost, Repair, Step};
 use raft_core::terms::Terms;
 use raft_core::*;
@@ -69,7 +71,7 @@ fn a_shortened_log_never_votes() {
     assert!(votes_for(&[1, 1, 1]), "the danger is real");
     let damaged = lost(&[1, 1, 1, 1, 1], 4, 5);
     let third = One::new(3, &[1, 2, 3], &[1, 1, 1]);
-    assert!(matches!(asked(&damaged, &third), Step::Useless(_)));
+    assert_matches!(asked(&damaged, &third), Step::Useless(_));
     let first = One::new(1, &[1, 2, 3], &[1, 1, 1, 1, 1, 1]);
     let Step::Mend { intact, entries } = asked(&damaged, &first) else {
         panic!("it holds the anchor")
@@ -113,7 +115,7 @@ fn what_was_never_committed_gives_way_to_what_was() {
     let mut leader = One::new(1, &[1, 2, 3], &[1, 1, 2]);
     leader.elect();
     let step = asked(&damaged, &leader);
-    assert!(matches!(step, Step::Useless(_)), "{step:?}");
+    assert_matches!(step, Step::Useless(_));
 }
 
 /// A truncation was lost as well: the intact beginning is stale at its end, and the peer says from where on.
@@ -140,10 +142,10 @@ fn a_peer_that_has_cut_off_its_log_helps_as_far_as_it_goes() {
     let mut damaged = lost(&[1, 1, 2, 2, 2], 4, 5);
     damaged.known.runs = vec![(1, 1)];
     damaged.known.last = 1;
-    assert!(matches!(
+    assert_matches!(
         Repair::new(damaged.clone()).take(sound.clone()),
         Step::Useless(_)
-    ));
+    );
     damaged.known.base = at(2, 1);
     damaged.known.runs = vec![(3, 3)];
     damaged.known.last = 3;
@@ -209,11 +211,11 @@ fn nonsense_is_useless() {
         ..sound.clone()
     };
     let step = Repair::new(damaged.clone()).take(not_there);
-    assert!(matches!(step, Step::Useless(_)), "{step:?}");
+    assert_matches!(step, Step::Useless(_));
     let mut stale = damaged.clone();
     (stale.known.runs, stale.known.last) = (vec![(1, 1)], 5);
     let step = Repair::new(stale).take(sound);
-    assert!(matches!(step, Step::Useless(_)), "{step:?}");
+    assert_matches!(step, Step::Useless(_));
     // It leads further and further back, and ends.
     let mut repair = Repair::new(damaged);
     let steps = (0..9).map(|_| repair.take(contradiction.clone()));

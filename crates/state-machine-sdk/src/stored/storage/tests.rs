@@ -7,6 +7,7 @@ mod crashes;
 mod programs;
 mod watched;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -430,7 +431,7 @@ fn a_bad_snapshot_takes_no_file_away_that_a_sync_has_begun_on_a_full_disk() {
     assert!(store.sync().unwrap_err().is_no_room());
     assert_eq!(parts(&disk).len(), 2);
     let imported = store.import(FORMAT, &mut &b"bad"[..], &mut |_| Ok(Finish::Commit));
-    assert!(matches!(imported, Err(TransferError::Stream(_))));
+    assert_matches!(imported, Err(TransferError::Stream(_)));
     disk.set_capacity(None);
     store.sync().unwrap();
     assert_eq!(whole(&open(&disk.fork()).unwrap()), whole(&store));
@@ -449,7 +450,7 @@ fn a_bad_snapshot_takes_no_file_away_to_which_a_sync_has_copied() {
         sync(&store).unwrap();
         let mut work = |_: &mut dyn Transaction| Ok(Finish::Commit);
         let imported = store.import(FORMAT, &mut &b"bad"[..], &mut work);
-        assert!(matches!(imported, Err(TransferError::Stream(_))));
+        assert_matches!(imported, Err(TransferError::Stream(_)));
         let cut = disk.fork();
         cut.crash_losing_all_unsynced();
         assert_eq!(whole(&open(&cut).unwrap()), whole(&store), "{index}");
