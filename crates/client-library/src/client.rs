@@ -84,6 +84,8 @@ pub(crate) struct SharedByClones {
     sessions: Arc<Sessions>,
     /// When an attempt has last failed slowly at each of these addresses: see [`AVOID_TIME`].
     failed_at: Mutex<BTreeMap<SocketAddr, Instant>>,
+    /// The node that has last answered one of the clones.
+    last_answered: Mutex<Option<SocketAddr>>,
     /// The cluster that answered first.
     pub(crate) cluster_id: OnceLock<Bytes>,
     /// The endpoints were asked whether they belong to one cluster.
@@ -571,9 +573,11 @@ impl Client {
         };
         attempts.round.unresolved = resolved.unresolved;
         let mut addresses = resolved.addresses;
+        // A new clone begins where another one has got an answer. Otherwise it would wait for all dead endpoints before that one.
+        let answered = *locked(&self.shared.last_answered);
         let mut failed_at = locked(&self.shared.failed_at);
         failed_at.retain(|_, at| at.elapsed() < AVOID_TIME);
-        addresses.sort_by_key(|address| failed_at.get(address).copied());
+        addresses.sort_by_key(|it| (failed_at.get(it).copied(), Some(*it) != answered));
         addresses
     }
 
@@ -614,6 +618,7 @@ impl Client {
         // Fails if the reply comes from another cluster than the earlier replies.
         self.pin_cluster(address, reply.cluster_id())?;
         self.last_answered = Some(address);
+        *locked(&self.shared.last_answered) = Some(address);
         if let Reply::PutEntry(reply) = &reply {
             self.last_entry = Some((address, reply.index));
         }

@@ -688,6 +688,17 @@ async fn clones_ask_last_who_was_silent_at_first_contact() {
     assert_eq!(well.node.queries.lock().unwrap().len(), 2);
 }
 
+#[tokio::test]
+async fn a_clone_begins_where_another_one_has_got_an_answer() {
+    let (first, second) = (Fake::start().await, Fake::start().await);
+    first.will_keep_refusing(ErrorKind::NoLeader, "this node is cut off");
+    let client = client(&[&first, &second], 20_000);
+    client.clone().query(ENTRY, false).await.unwrap();
+    let asked = first.node.queries.lock().unwrap().len();
+    client.clone().query(ENTRY, false).await.unwrap();
+    assert_eq!(first.node.queries.lock().unwrap().len(), asked);
+}
+
 /// Rule: numbers of one cluster. A request with an index carries the cluster's id, even with a single endpoint.
 #[tokio::test]
 async fn an_index_goes_with_its_cluster() {
