@@ -133,7 +133,7 @@ pub fn last_modified(file: &File) -> String {
 pub fn checksums(file: &File) -> Headers {
     let mut sums = file.headers.clone();
     sums.retain(|name, _| name.starts_with(CHECKSUM_PREFIX));
-    // An upload gets its type when it begins. If a part comes without a checksum, the file has only that type.
+    // An upload gets its type when it begins. If a part has no checksum, the file has only that type.
     let kind = sums.remove(CHECKSUM_TYPE).unwrap_or(b"FULL_OBJECT".into());
     if !sums.is_empty() {
         sums.insert(CHECKSUM_TYPE.to_owned(), kind);

@@ -70,14 +70,19 @@ impl Node {
 
     /// The kind of checksum that the client has chosen at the beginning of the upload of this `part`. Empty: none.
     pub async fn checksum_of_upload(&self, part: &Put) -> S3Result<String> {
-        let (path, upload) = (part.path.clone(), part.upload);
-        let (of, after, most) = (UploadOf { path, upload }, 0, 0);
-        let no_parts = Question::UploadParts(ListParts { of, after, most });
-        // The kind never changes, so the state of this node is enough if it knows the upload.
-        let UploadParts { file, .. } = match self.index.query_stale(no_parts.clone()).await {
-            Ok(known) => known,
-            Err(_) => self.index.query(no_parts).await?,
+        let (mut path, upload) = (part.path.clone(), part.upload);
+        let no_parts = |path| {
+            let (of, after, most) = (UploadOf { path, upload }, 0, 0);
+            Question::UploadParts(ListParts { of, after, most })
         };
+        // The kind never changes, so the state of this node is enough if it knows the upload.
+        if let Ok(UploadParts { file, .. }) = self.index.query_stale(no_parts(path.clone())).await {
+            return Ok(file.etag);
+        }
+        // This node may also have missed that the bucket was made anew.
+        path.created = 0;
+        self.find(&mut path).await?;
+        let UploadParts { file, .. } = self.index.query(no_parts(path)).await?;
         Ok(file.etag)
     }
 

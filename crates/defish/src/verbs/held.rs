@@ -135,6 +135,9 @@ pub async fn print_unreadable(index: &IndexClient) -> Result<()> {
     if health.warns(NONE_STARTED) {
         output::complain(NONE_STARTED);
     }
+    if !health.may_have_lost_parts() {
+        return Ok(());
+    }
     let is_wanted = |part: &Part| health.is_unreadable(part);
     let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_wanted).await;
     for_all_buckets(index, List::default(), print).await
