@@ -43,6 +43,11 @@ impl S3Route for About {
         true
     }
 
+    /// `call` does that. Here, a signature of version 2 is still hidden.
+    async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
+        Ok(())
+    }
+
     /// Answers in JSON. Every key hears how many copies are short. Only an admin of all buckets gets all of `defish status`. With the
     /// parameters `bucket` and `key`, the answer has the size, the date and the holders of that file, if the caller may read it.
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {

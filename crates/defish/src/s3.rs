@@ -9,6 +9,7 @@ mod conditions;
 mod copying;
 mod deleting;
 mod finding;
+mod form_fields;
 mod forms;
 mod headers;
 mod lists;

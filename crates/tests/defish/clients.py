@@ -478,6 +478,7 @@ def signed_headers():
     for headers, status in [({}, 200), ({"If-None-Match": "*"}, 304)]:
         answer = answer_to("GET", address, headers)
         assert (answer.status, answer.headers["Cache-Control"]) == (status, "no-cache")
+        assert ("Content-Security-Policy" in answer.headers) == (status == 200)
     assert answer_to("HEAD", sys.argv[1] + "/one").headers["x-amz-bucket-region"] == "us-east-1"
 
 
@@ -599,9 +600,8 @@ def forms():
     assert post_form("form", content, file_name=None) == 204 and body(other.get_object(Bucket="one", Key="form")) == content.encode()
     for unusable in ("", "folder/", "x" * 1025):
         assert post_form("forms/${filename}", file_name=unusable) == 400, unusable
-    # Each of them would be replaced by the name before the signature is looked at.
-    long_key = {"key": None, 'other"\r\nContent-Disposition: form-data; name=key\r\nOther: "': "${filename}" * 5000}
-    assert b"MalformedPOSTRequest" in answer_to_form("forms/cat", changed=long_key).read()
+    # Nobody has chosen a file in the browser.
+    assert post_form("form", "", file_name="") == 400 and body(other.get_object(Bucket="one", Key="form")) == content.encode()
     # The policy judges the name that the file gets.
     assert post_form("forms/cat", changed={"key": "forms/${filename}"}, file_name="dog") == 403
     assert post_form("forms/cat", changed={"bucket": "bare"}) == 403
@@ -649,6 +649,16 @@ def old_signatures():
     assert answer_to("GET", request.url, request.headers).status in (200, 206)
     assert answer_to("GET", request.url.replace("/c?", "/copy?"), request.headers).status == 403
     assert answer_to("GET", request.url, {**request.headers, "x-amz-meta-more": "1"}).status == 403
+    no_text = AWSRequest("PUT", sys.argv[1] + "/one/%FF", {"x-amz-date": format_datetime(now)})
+    signer.add_auth(no_text)
+    assert b"InvalidURI" in answer_to("PUT", no_text.url, no_text.headers).read()
+    about = AWSRequest("GET", sys.argv[1] + "/_page/about", {"x-amz-date": format_datetime(now)})
+    signer.add_auth(about)
+    assert answer_to("GET", about.url, about.headers).status == 200
+    for seconds, status in [(253402300799 - int(now.timestamp()) - 60, 200), (-5, 403)]:
+        address = presign(HmacV1QueryAuth(boto3.Session().get_credentials(), expires=seconds), "GET", "/one/c")
+        assert answer_to("GET", address).status == answer_to("GET", address.replace("%", "%25")).status == status
+        assert answer_to("GET", address.replace("Expires=", "Expires=1")).status == 403
     # This signature does not cover the parameters that those of version 4 turn into headers.
     assert answer_to("GET", request.url + "&X-Amz-Algorithm=a&x-amz-checksum-mode=ENABLED", request.headers).status == 400
 

@@ -92,7 +92,7 @@ pub fn is_signed(request: &Request, name: &str) -> Option<bool> {
             .split(',')
             .next()?,
     };
-    Some(names.split(';').any(|it| it == name))
+    Some(names.split(';').any(|it| it.eq_ignore_ascii_case(name)))
 }
 
 /// Refuses a header `x-amz-...` that a signature of version 4 does not cover, as S3 does. Version 2 covers them all.

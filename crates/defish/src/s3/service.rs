@@ -23,7 +23,7 @@ use super::headers::{begins_with, set};
 use super::request::{BUFFER_TURNS, split_path, wait_in};
 use super::{REGION, conditions::only_condition};
 use super::{chunks::cut_chunks, storing::body_broke_off, version_2};
-use super::{forms, presigned::restore_signed_headers};
+use super::{form_fields, forms, presigned::restore_signed_headers};
 use crate::{locked, node::Node, page};
 
 /// The largest file in the form of a browser, or in a request without a length. See [`read_whole`].
@@ -31,10 +31,6 @@ const BUFFERED_BYTES_MAX: u64 = 8 << 20;
 
 /// Room for the other fields of a form.
 const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
-
-/// The longest of these fields, and the longest head of one, as in S3. The library puts the name of the file for each `${filename}`
-/// that is left in the key, so it may need an eleventh of the square of this.
-const FORM_FIELD_BYTES_MAX: usize = 20 << 10;
 
 /// A longer error is cut off: its message may repeat what the client has sent.
 const ERROR_BYTES_MAX: usize = 16 << 10;
@@ -70,7 +66,10 @@ impl Service {
             Some(b"video/" | b"audio/") => "sandbox allow-same-origin",
             _ => "sandbox",
         };
-        set(response.headers_mut(), "content-security-policy", policy);
+        // A 304 has no type, and its headers replace those that the browser has kept.
+        if response.status() != StatusCode::NOT_MODIFIED {
+            set(response.headers_mut(), "content-security-policy", policy);
+        }
         set(response.headers_mut(), "x-content-type-options", "nosniff");
         if must_close {
             let close = HeaderValue::from_static("close");
@@ -82,10 +81,15 @@ impl Service {
     /// Passes a request on to the S3 library, with its body in pieces that the library can handle.
     async fn pass_on(&self, request: Request) -> S3Result<Response> {
         let (mut head, mut body) = request.into_parts();
+        let is_about = head.uri.path() == ABOUT;
+        // For a route of ours, the library would take the signature of a form without looking at what the form allows.
+        if is_about && !matches!(head.method, Method::GET | Method::HEAD) {
+            return Ok((StatusCode::METHOD_NOT_ALLOWED, [("allow", "GET,HEAD")]).into_response());
+        }
         if is_form(&head.method, &head.headers) {
             return self.pass_on_form(head, body).await;
         }
-        if head.uri.path() != ABOUT {
+        if !is_about {
             check_names(head.uri.path())?;
         }
         if let Some(query) = head.uri.query() {
@@ -104,22 +108,26 @@ impl Service {
             head.headers.insert(CONTENT_LENGTH, whole.len().into());
             body = whole.into();
         }
-        Ok(self.call_library(Request::from_parts(head, body)).await)
+        Ok(self
+            .call_library(Request::from_parts(head, body), is_about)
+            .await)
     }
 
     /// Reads the form of a browser, and passes it on to the S3 library.
     async fn pass_on_form(&self, mut head: Parts, form: Body) -> S3Result<Response> {
-        // The library gets a form in one piece: it fails if a piece ends with a carriage return, and the next one is large.
         let form = read_whole(&head, form, BUFFERED_BYTES_MAX + FORM_FIELDS_BYTES_MAX).await?;
         let sentence = "the file of a form has at most 8 MiB. Nothing was stored";
         let form = form.ok_or_else(|| s3_error!(EntityTooLarge, "{sentence}"))?;
-        let form = forms::prepare(form, &split_path(head.uri.path()).0)?;
+        let boundary = format!("{:x}", rand::random::<u128>());
+        let form = form_fields::rewrite(&form, &split_path(head.uri.path()).0, &boundary)?;
+        let kind = format!("multipart/form-data; boundary={boundary}");
+        set(&mut head.headers, "content-type", kind);
         // The form has another length now. Without one, the library counts the bytes of the file.
         head.headers.remove(CONTENT_LENGTH);
         let outcome = forms::FormOutcome::default();
         head.extensions.insert(outcome.clone());
         let request = Request::from_parts(head, form.into());
-        let response = self.call_library(request).await;
+        let response = self.call_library(request, false).await;
         // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
         // error about an empty or invalid redirect, which S3 ignores.
         match locked(&outcome).take() {
@@ -129,15 +137,11 @@ impl Service {
     }
 
     /// Lets the S3 library verify the signature, and call the operation.
-    async fn call_library(&self, request: Request) -> Response {
+    async fn call_library(&self, request: Request, is_about: bool) -> Response {
         let mut service = S3ServiceBuilder::new(self.0.clone());
-        match (request.uri().path(), request.method().as_str()) {
-            (ABOUT, "GET" | "HEAD") => service.set_route(page::About(self.0.clone())),
-            // For a route of ours, the library would take the signature of a form without looking at what the form allows.
-            (ABOUT, _) => {
-                return (StatusCode::METHOD_NOT_ALLOWED, [("allow", "GET,HEAD")]).into_response();
-            }
-            _ => service.set_route(self.0.clone()),
+        match is_about {
+            true => service.set_route(page::About(self.0.clone())),
+            false => service.set_route(self.0.clone()),
         }
         service.set_auth(self.0.clone());
         let config = Arc::new(library_config(request.headers()));
@@ -155,9 +159,9 @@ impl Service {
 /// The settings of the S3 library for a request with these headers.
 fn library_config(headers: &HeaderMap) -> S3Config {
     let mut config = S3Config::default();
+    // For forms. `version_2` verifies all other such signatures.
     config.enable_sig_v2 = true;
     config.post_object_max_file_size = BUFFERED_BYTES_MAX;
-    config.form_max_field_size = FORM_FIELD_BYTES_MAX;
     // Each operation has its own limit for a body.
     config.custom_route_max_body_size = None;
     // `Request::new` checks these two, and says what is wrong. It also allows an unsigned header that repeats a signed parameter.
@@ -170,7 +174,8 @@ fn library_config(headers: &HeaderMap) -> S3Config {
 
 /// Refuses a path whose bucket or key cannot exist. The library checks that only for forms.
 fn check_names(path: &str) -> S3Result<()> {
-    match parse_path_style(&percent_decode_str(path).decode_utf8_lossy()) {
+    let path = percent_decode_str(path).decode_utf8();
+    match parse_path_style(&path.map_err(|_| s3_error!(InvalidURI))?) {
         Ok(_) => Ok(()),
         Err(ParseS3PathError::InvalidPath) => Err(s3_error!(InvalidURI)),
         Err(ParseS3PathError::InvalidBucketName) => Err(s3_error!(InvalidBucketName)),
@@ -225,8 +230,7 @@ async fn rewrite_error(response: Response, condition: Option<&str>) -> Response 
     // Only the beginning counts, since the rest of a message may be a name that the client has chosen.
     let says = |words: &str| text.contains(&format!("<Message>{words}"));
     // Amazon answers 403, not 400, to a form upload that breaks its policy, and to a presigned URL without a valid time.
-    let is_bad_address = says("missing presigned url") || says("The authorization query");
-    if says("Policy condition") || says("Bucket in form field") || is_bad_address {
+    if says("Policy condition") || says("Bucket in form field") || says("The authorization query") {
         head.status = StatusCode::FORBIDDEN;
     }
     // The SDK for Go finds the region of a bucket by a request without a signature.
