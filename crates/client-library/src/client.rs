@@ -84,7 +84,7 @@ pub(crate) struct SharedByClones {
     sessions: Arc<Sessions>,
     /// When an attempt has last failed slowly at each of these addresses: see [`AVOID_TIME`].
     failed_at: Mutex<BTreeMap<SocketAddr, Instant>>,
-    /// The node that has last answered one of the clones.
+    /// The node that has most recently begun to answer one of the clones.
     last_answered: Mutex<Option<SocketAddr>>,
     /// The cluster that answered first.
     pub(crate) cluster_id: OnceLock<Bytes>,
@@ -617,8 +617,10 @@ impl Client {
         let reply = answer.await?;
         // Fails if the reply comes from another cluster than the earlier replies.
         self.pin_cluster(address, reply.cluster_id())?;
-        self.last_answered = Some(address);
-        *locked(&self.shared.last_answered) = Some(address);
+        // Only a change takes the lock that all clones share.
+        if self.last_answered.replace(address) != Some(address) {
+            *locked(&self.shared.last_answered) = Some(address);
+        }
         if let Reply::PutEntry(reply) = &reply {
             self.last_entry = Some((address, reply.index));
         }
