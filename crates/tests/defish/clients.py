@@ -464,7 +464,7 @@ def signed_headers():
         assert answer_to("PUT", request.url, {**request.headers, **added}).status == status, added
     two_lists = request.headers["Authorization"].replace(" ", "SignedHeaders=x-amz-copy-source;x-amz-meta-who, ", 1)
     added = {"Authorization": two_lists, "x-amz-copy-source": "one/c"}
-    assert answer_to("PUT", request.url, {**request.headers, **added}).status in (400, 403, 501)
+    assert answer_to("PUT", request.url, {**request.headers, **added}).status == 501
     assert send("PUT", "/one/signed?Content-Type=a%2Fb&Cache-Control=private", {"Content-Type": "a/b"}, presigned=True) == 200
     assert send("PUT", "/one/signed?response-content-type=a%2Fb", presigned=True) == 200
     wrongly_signed = answer_to("GET", presign(version_4, "PUT", "/one/signed"))
@@ -646,7 +646,7 @@ def old_signatures():
     signer._get_date = lambda: ""
     request = AWSRequest("GET", sys.argv[1] + "/one/c?response-expires=0&partNumber=1", {"x-amz-date": format_datetime(now)})
     signer.add_auth(request)
-    assert answer_to("GET", request.url, request.headers).status in (200, 206)
+    assert answer_to("GET", request.url, request.headers).status == 206
     assert answer_to("GET", request.url.replace("/c?", "/copy?"), request.headers).status == 403
     assert answer_to("GET", request.url, {**request.headers, "x-amz-meta-more": "1"}).status == 403
     no_text = AWSRequest("PUT", sys.argv[1] + "/one/%FF", {"x-amz-date": format_datetime(now)})
@@ -722,7 +722,9 @@ def narrow_grants():
     parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
     md5_of_nothing = {"Content-MD5": "1B2M2Y8AsgTpgAmY7PhCfg=="}
     found["other parts"] = send("POST", f"/one/granted?uploadId={upload['UploadId']}", md5_of_nothing, parts.encode())
-    assert all(it in (400, 403, 501) for it in found.values()), found
+    # The first list has replaced the name of the algorithm, and the store knows no such algorithm.
+    assert found.pop("two lists") == 501
+    assert all(it in (400, 403) for it in found.values()), found
 
 
 def post_form(*arguments, **fields):
