@@ -43,7 +43,7 @@ impl S3Route for About {
         true
     }
 
-    /// `call` does that. Here, a signature of version 2 is still hidden.
+    /// `call` checks the access. The library's own check would refuse signatures of version 2, which it does not see.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }

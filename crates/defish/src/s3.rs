@@ -58,8 +58,8 @@ impl S3Route for Node {
         Ok(())
     }
 
-    /// Routes an S3 request to its operation, after it has checked that the caller's access key allows it. The S3 library has verified
-    /// the signature already. The operation depends on the method, on whether the URL names a file (an object) or only a bucket, and
+    /// Routes an S3 request to its operation, after it has checked that the caller's access key allows it. The signature is
+    /// verified already. The operation depends on the method, on whether the URL names a file (an object) or only a bucket, and
     /// on the query parameters. `index.append` commits a command to the file index through Raft.
     async fn call(&self, request: S3Request<Body>) -> Response {
         let mut request = Request::new(request)?;

@@ -43,8 +43,8 @@ impl Node {
     }
 
     /// Authorizes an S3 request, and returns the path of the file `name` in `bucket`, with the access key as its signer. The key must
-    /// have at least the role `needed`, and be valid for `bucket`; an empty `bucket` checks only the role. The S3 library has verified
-    /// the signature already.
+    /// have at least the role `needed`, and be valid for `bucket`; an empty `bucket` checks only the role. The signature is
+    /// verified already.
     pub async fn authorize<T>(
         &self,
         request: &S3Request<T>,

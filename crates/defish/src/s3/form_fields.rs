@@ -61,20 +61,25 @@ fn split_once<'a>(bytes: &'a [u8], marker: &str) -> Option<(&'a [u8], &'a [u8])>
     Some((&bytes[..at], &bytes[at + marker.len()..]))
 }
 
+/// The bytes before and after the first `delimiter` that ends a field. A line of a file that only begins like it does not count.
+fn split_at_delimiter<'a>(bytes: &'a [u8], delimiter: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut line_ends = (0..bytes.len()).filter(|at| bytes[*at] == b'\r');
+    line_ends.find_map(|at| {
+        let after = bytes[at..].strip_prefix(delimiter)?;
+        // RFC 2046 allows spaces after a boundary.
+        let spaces = after.iter().take_while(|it| b" \t".contains(it)).count();
+        let after = &after[spaces..];
+        let ends_field = matches!(after, [] | [b'-', b'-', ..] | [b'\r', b'\n', ..]);
+        ends_field.then(|| (&bytes[..at], after))
+    })
+}
+
 /// All fields. `None`: the form is cut off or malformed, or has too many.
 fn split(form: &[u8]) -> Option<Vec<Field<'_>>> {
     let (boundary, mut rest) = split_once(form.trim_prefix(b"\r\n"), "\r\n")?;
     let (delimiter, mut fields) = ([b"\r\n", boundary].concat(), Vec::new());
     while fields.len() < FIELDS_MAX {
-        let (field, after) = (0..rest.len())
-            .filter(|at| rest[*at] == b'\r')
-            .find_map(|at| {
-                let after = rest[at..].strip_prefix(&*delimiter)?;
-                // RFC 2046 allows spaces after a boundary.
-                let after = &after[after.iter().take_while(|it| b" \t".contains(it)).count()..];
-                matches!(after, [] | [b'-', b'-', ..] | [b'\r', b'\n', ..])
-                    .then(|| (&rest[..at], after))
-            })?;
+        let (field, after) = split_at_delimiter(rest, &delimiter)?;
         let (head, value) = split_once(field, "\r\n\r\n")?;
         // If lines end with a line feed alone, this "head" could contain the beginning of the value.
         if head
@@ -132,7 +137,7 @@ pub fn rewrite(form: &[u8], bucket: &str, boundary: &str) -> S3Result<Bytes> {
 fn check<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> S3Result<()> {
     let mut names = Vec::new();
     for (name, value) in fields {
-        // The library would take any name, also an empty one, and any number of times.
+        // The library would replace it without a limit, and also by an empty name. Then all such uploads would overwrite one file.
         if name.eq_ignore_ascii_case("key") && value.contains(FILE_NAME) {
             return Err(invalid(
                 "the file of the form has no usable name for ${filename}",

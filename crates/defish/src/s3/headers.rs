@@ -35,7 +35,7 @@ pub fn set_from_client(headers: &mut HeaderMap, name: &str, text: &str) -> S3Res
     // Some encoders of Base64 add a line break.
     let is_checksum = name == "content-md5" || name.starts_with(CHECKSUM_PREFIX);
     let text = if is_checksum { text.trim() } else { text };
-    // Only as bytes may a value have more than ASCII.
+    // `from_str` would refuse text that is not ASCII.
     let mut value = HeaderValue::from_bytes(text.as_bytes());
     if value.is_err() && name.starts_with("x-amz-meta-") {
         value = encoded_word(text).try_into();

@@ -136,7 +136,8 @@ impl Service {
         }
     }
 
-    /// Lets the S3 library verify the signature, and call the operation.
+    /// Lets the S3 library verify the signature, and call the operation. It is set up for each request, because its settings name the
+    /// request's headers.
     async fn call_library(&self, request: Request, is_about: bool) -> Response {
         let mut service = S3ServiceBuilder::new(self.0.clone());
         match is_about {
@@ -164,7 +165,8 @@ fn library_config(headers: &HeaderMap) -> S3Config {
     config.post_object_max_file_size = BUFFERED_BYTES_MAX;
     // Each operation has its own limit for a body.
     config.custom_route_max_body_size = None;
-    // `Request::new` checks these two, and says what is wrong. It also allows an unsigned header that repeats a signed parameter.
+    // Switch off the library's checks of an address's lifetime and of unsigned headers. `Request::new` makes both, and says what is
+    // wrong. Unlike the library, it allows an unsigned header that repeats a signed parameter.
     config.presigned_url_max_expires_secs = u32::MAX;
     let names = headers.keys().map(|it| it.as_str());
     let names = names.filter(|it| it.starts_with("x-amz-"));

@@ -108,16 +108,21 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     for_all_buckets(index, List::default(), print).await
 }
 
-/// `defish ls --damaged`: prints the files with a part that [is lost](Health::is_lost). A store that leaves stays on the list until
-/// these files are deleted or written again.
-pub async fn print_damaged(index: &IndexClient) -> Result<()> {
+/// `None`: the counts show that all parts can be read, so nobody need search the files.
+async fn health_if_parts_may_be_lost(index: &IndexClient) -> Result<Option<Health>> {
     let health = Health::query(index).await?;
     if health.warns(NONE_STARTED) {
         output::complain(NONE_STARTED);
     }
-    if !health.may_have_lost_parts() {
+    Ok(health.may_have_lost_parts().then_some(health))
+}
+
+/// `defish ls --damaged`: prints the files with a part that [is lost](Health::is_lost). A store that leaves stays on the list until
+/// these files are deleted or written again.
+pub async fn print_damaged(index: &IndexClient) -> Result<()> {
+    let Some(health) = health_if_parts_may_be_lost(index).await? else {
         return Ok(());
-    }
+    };
     let is_lost = |part: &Part| health.is_lost(part);
     let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_lost).await;
     for_all_buckets(index, List::default(), print).await?;
@@ -131,13 +136,9 @@ pub async fn print_damaged(index: &IndexClient) -> Result<()> {
 
 /// `defish ls --unreadable`: prints the files with a part that [nobody can read now](Health::is_unreadable).
 pub async fn print_unreadable(index: &IndexClient) -> Result<()> {
-    let health = Health::query(index).await?;
-    if health.warns(NONE_STARTED) {
-        output::complain(NONE_STARTED);
-    }
-    if !health.may_have_lost_parts() {
+    let Some(health) = health_if_parts_may_be_lost(index).await? else {
         return Ok(());
-    }
+    };
     let is_wanted = |part: &Part| health.is_unreadable(part);
     let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_wanted).await;
     for_all_buckets(index, List::default(), print).await
