@@ -411,6 +411,33 @@ def uploads():
         assert one.delete_objects(Bucket="one", Delete={"Objects": [{"Key": name}]})["Deleted"] == [{}]
 
 
+def checksums():
+    """Each kind is verified, stored and given back, in every way in which bytes can come."""
+    digits = b"123456789"
+    # From the Python packages awscrt and xxhash.
+    sums = {"CRC32C": "4waSgw==", "CRC64NVME": "rosUhgp5mIg=", "XXHASH3": "ctyxi2ehff8=", "XXHASH64": "jLhB20DmroM="}
+    sums |= {"CRC32": crc32(digits), "XXHASH128": "MxGUd+3l3NXpcWQnaB1YYA=="}
+    sums |= {kind: base64.b64encode(hashlib.new(kind, digits).digest()).decode() for kind in ("MD5", "SHA1", "SHA256", "SHA512")}
+    file = {"Bucket": "one", "Key": "summed"}
+    for kind, right in sums.items():
+        field, header, wrong = f"Checksum{kind}", f"x-amz-checksum-{kind.lower()}", "A" + right[1:]
+        refused("BadDigest", one.put_object, **file, Body=digits, **{field: wrong})
+        put = one.put_object(**file, Body=digits, **{field: right})
+        copied = one.copy_object(Bucket="one", Key="summed again", CopySource=file)["CopyObjectResult"]
+        for answer in (put, copied, other.head_object(**file, ChecksumMode="ENABLED")):
+            assert (answer[field], answer.get("ChecksumType")) == (right, "FULL_OBJECT"), answer
+        assert [post_form("summed", digits.decode(), **{header: it}) for it in (wrong, right)] == [400, 204], kind
+
+        upload = {**file, "UploadId": one.create_multipart_upload(**file, ChecksumAlgorithm=kind)["UploadId"]}
+        assert send("PUT", f"/one/summed?partNumber=1&uploadId={upload['UploadId']}", data=digits) == 200
+        [part] = other.list_parts(**upload)["Parts"]
+        part = {name: part[name] for name in ("PartNumber", "ETag", field)}
+        assert part[field] == right, part
+        refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": [{**part, field: wrong}]})
+        whole = one.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})[field]
+        assert whole == right if kind == "CRC64NVME" else whole.endswith("-1"), whole
+
+
 def addresses():
     address = one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "c"})
     assert urllib.request.urlopen(address, timeout=DEADLINE_S).read() == b"2"
@@ -570,7 +597,7 @@ def refusals():
     assert send("GET", "/?max-keys=1") == 200
     assert send("PUT", "/bare", data=b"a file without a name") == 400
     assert send("PUT", "/one/c", {"x-amz-checksum-crc32": crc32(b"3"), "x-amz-checksum-crc32c": "AAAAAA=="}, b"3") == 400
-    assert send("PUT", "/one/c", {"x-amz-checksum-sha512": "AAAA"}) == 501
+    assert send("PUT", "/one/c", {"x-amz-checksum-sha3": "AAAA"}) == 501
     refused("NotImplemented", one.create_bucket, Bucket="locked", ObjectLockEnabledForBucket=True)
     for field in [{"x-amz-server-side-encryption": "AES256"}, {"If-None-Match": "*"}, {"x-amz-object-lock-legal-hold": "ON"}]:
         assert post_form("c", **field) == 501, field
@@ -614,7 +641,7 @@ def forms():
         assert post_form(name, changed={"policy": policy, "signature": sign(policy)}) == status, conditions
     assert post_form("forms/cat", changed={"signature": None, "x-amz-signature": None}) == 400
     # The S3 library drops these fields, and all that follows the first file.
-    for field in ("If-None-Match", "If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha512"):
+    for field in ("If-None-Match", "If-Unmodified-Since", "x-amz-if-match-size", "x-amz-checksum-sha3"):
         assert post_form("forms/cat", **{field: "5"}) == 501, field
         assert post_form("forms/cat", file_name=field, changed={field: None, "${filename}": "5"}, **{field: "5"}) == 501, field
     assert post_form("forms/cat", headers={"x-amz-if-match-size": "5"}) == 501
@@ -742,7 +769,7 @@ def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=()
 
 
 one.create_bucket(Bucket="one")
-operations = (files, chunks, conditions, races, listings, uploads, addresses, signed_headers, answers_to_uploads, access_lists)
-for part in (*operations, refusals, forms, old_signatures, narrow_grants):
+operations = (files, chunks, conditions, races, listings, uploads, checksums, addresses, signed_headers, answers_to_uploads)
+for part in (*operations, access_lists, refusals, forms, old_signatures, narrow_grants):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -1,15 +1,15 @@
 //! What a client says about the bytes that it sends, and whether that is true.
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use crc_fast::checksum_combine;
-use defish_core::model::UploadPart;
+use defish_core::model::{Headers, UploadPart};
 use md5::{Digest as _, Md5};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
-pub use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
-use crate::checksum::{Sum, crc_algorithm, crc_text};
+pub use crate::checksum::CHECKSUM_PREFIX;
+use crate::checksum::{Sum, checksum_names, crc_algorithm, crc_text};
 use crate::hex;
 
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.
@@ -24,6 +24,15 @@ pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
     Some((format!("{CHECKSUM_PREFIX}{name}"), sum.into()))
 }
 
+/// The headers that tell a writer the checksum of what it has sent in one request. That of a whole file also has its type.
+pub fn checksum_headers(checksum: &str, is_part: bool) -> Headers {
+    let mut headers = Headers::from_iter(as_header(checksum));
+    if !headers.is_empty() && !is_part {
+        headers.insert(CHECKSUM_TYPE.to_owned(), b"FULL_OBJECT".into());
+    }
+    headers
+}
+
 /// What a client promises about its bytes, compared when they are there.
 #[derive(Default)]
 pub struct Checks {
@@ -31,19 +40,24 @@ pub struct Checks {
     trailers: Option<TrailingHeaders>,
     md5: Md5,
     /// Each with the name of its kind. All are verified, and the first is stored.
-    sums: Vec<(&'static str, Sum)>,
+    sums: Vec<(String, Sum)>,
 }
 
 impl Checks {
     /// Prepares to check the body of a request. Its client may promise checksums: in headers, or in a trailer after the body, which
     /// the header `x-amz-trailer` announces. MD5 is always computed, for the ETag.
     pub fn new(headers: HeaderMap, trailers: Option<TrailingHeaders>) -> Checks {
-        let announced = headers.get(TRAILER).map_or(&b""[..], |it| it.as_bytes());
-        let is_promised = |name: &&str| {
-            let header = format!("{CHECKSUM_PREFIX}{name}");
-            headers.contains_key(&header) || announced.eq_ignore_ascii_case(header.as_bytes())
-        };
-        let mut checks = Checks::of_kinds(is_promised);
+        let announced = headers.get(TRAILER).and_then(|it| it.to_str().ok());
+        let announced = announced.map(str::to_ascii_lowercase);
+        let named = headers
+            .keys()
+            .map(HeaderName::as_str)
+            .chain(announced.as_deref());
+        let promised = Vec::from_iter(named.filter_map(|it| it.strip_prefix(CHECKSUM_PREFIX)));
+        let mut checks = Checks::default();
+        for name in checksum_names().filter(|it| promised.contains(it)) {
+            checks.also_compute(name);
+        }
         (checks.headers, checks.trailers) = (headers, trailers);
         checks
     }
@@ -56,27 +70,15 @@ impl Checks {
         }
     }
 
-    /// Computes a checksum of this kind that nobody has promised. For an unknown kind, it computes none.
-    pub fn computing(name: &str) -> Checks {
-        Checks::of_kinds(|it| name.eq_ignore_ascii_case(it))
-    }
-
     /// Whether a checksum is computed, besides the MD5.
     pub fn has_checksum(&self) -> bool {
         !self.sums.is_empty()
     }
 
-    /// Computes a checksum of this kind, too. Call this before the first bytes.
+    /// Computes a checksum of this kind, too, unless the kind is unknown. Call this before the first bytes.
     pub fn also_compute(&mut self, name: &str) {
-        self.sums.extend(Checks::computing(name).sums);
-    }
-
-    fn of_kinds(is_wanted: impl Fn(&&str) -> bool) -> Checks {
-        let names = CHECKSUM_NAMES.into_iter().filter(is_wanted);
-        Checks {
-            sums: names.map(|name| (name, Sum::new(name))).collect(),
-            ..Checks::default()
-        }
+        let sum = Sum::new(name).map(|it| (name.to_owned(), it));
+        self.sums.extend(sum);
     }
 
     /// Takes the next bytes.
@@ -98,11 +100,12 @@ impl Checks {
         check_md5(&self.headers, &md5)?;
         let (mut stored, trailers) = (None, self.trailers.as_ref());
         for (name, sum) in self.sums {
+            let sum = sum.into_text();
             let find = |it: &HeaderMap| it.get(format!("{CHECKSUM_PREFIX}{name}")).cloned();
             // The client's value is in a header, or else in a trailer.
             let expected = find(&self.headers).or_else(|| trailers?.read(find)?);
             match expected {
-                Some(expected) if expected != sum.text() => return Err(checksum_mismatch()),
+                Some(expected) if expected != sum => return Err(checksum_mismatch()),
                 None if self.headers.contains_key(TRAILER) => {
                     let sentence = "announces a checksum after the last chunk (aws-chunked), and none came. Nothing was changed";
                     return Err(s3_error!(BadDigest, "{TRAILER} {sentence}"));
@@ -110,7 +113,7 @@ impl Checks {
                 // Nobody has promised this checksum.
                 _ => {}
             }
-            stored.get_or_insert(format!("{name}={}", sum.text()));
+            stored.get_or_insert(format!("{name}={sum}"));
         }
         Ok((hex(md5), stored.unwrap_or_default()))
     }
@@ -144,7 +147,7 @@ pub fn checksum_mismatch() -> s3s::S3Error {
 /// or another algorithm, or FULL_OBJECT is wanted for an algorithm that is no CRC.
 pub fn combined(parts: &[UploadPart], is_full_object: bool) -> Option<String> {
     let (name, _) = parts.first()?.checksum.split_once('=')?;
-    let (mut sum_of_sums, mut crc) = (Sum::new(name), 0);
+    let (mut sum_of_sums, mut crc) = (Sum::new(name)?, 0);
     for part in parts {
         let part_checksum = part.checksum.strip_prefix(name)?.strip_prefix('=')?;
         let part_checksum = BASE64_STANDARD.decode(part_checksum).ok()?;
@@ -159,7 +162,7 @@ pub fn combined(parts: &[UploadPart], is_full_object: bool) -> Option<String> {
     }
     Some(match is_full_object {
         true => format!("{name}={}", crc_text(crc_algorithm(name)?, crc)),
-        false => format!("{name}={}-{}", sum_of_sums.text(), parts.len()),
+        false => format!("{name}={}-{}", sum_of_sums.into_text(), parts.len()),
     })
 }
 
@@ -172,11 +175,12 @@ mod tests {
     fn the_checksum_of_parts_is_that_of_the_whole() {
         let bytes: Vec<u8> = (0..100_000u32).map(|n| (n * 7 / 3) as u8).collect();
         let of = |name: &str, bytes: &[u8]| {
-            let mut checks = Checks::computing(name);
+            let mut checks = Checks::default();
+            checks.also_compute(name);
             checks.add(bytes);
             checks.finish().unwrap().1
         };
-        for name in CHECKSUM_NAMES {
+        for name in checksum_names() {
             let part = |bytes: &[u8]| UploadPart {
                 checksum: of(name, bytes),
                 size: bytes.len() as u64,

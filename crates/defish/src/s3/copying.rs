@@ -3,7 +3,7 @@
 use defish_core::model::{Headers, Named, Order, ReplaceHeaders, Role};
 use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 
-use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header};
+use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, checksum_headers};
 use super::conditions::Conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
@@ -64,11 +64,12 @@ impl Node {
             (put.file.headers).retain(|it, _| !it.starts_with(CHECKSUM_PREFIX));
         }
         put.file.size = source.range.end - source.range.start;
-        let checks = Checks::computing(&algorithm.or(old_algorithm).unwrap_or_default());
+        let mut checks = Checks::default();
+        checks.also_compute(&algorithm.or(old_algorithm).unwrap_or_default());
         request.wait_for_turn(source.file.size).await?;
         let stored = self.store(put, download(source).await?, checks).await;
         let (named, checksum) = stored.map_err(explain)?;
-        copy_response(is_part, &named, as_header(&checksum).into_iter().collect())
+        copy_response(is_part, &named, checksum_headers(&checksum, is_part))
     }
 
     /// Gives the file with this `id` the headers of `put`, if it is still at that path.

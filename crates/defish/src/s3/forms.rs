@@ -13,6 +13,7 @@ use super::request::{Response, location};
 use super::xml::{DECLARATION, Xml};
 use super::{checks::Checks, storing::Put};
 use super::{form_fields::refuse_names, unsupported::check_headers};
+use crate::checksum::{CHECKSUM_PREFIX, checksum_fields};
 use crate::{locked, node::Node};
 
 /// Refuses a list such as `image/png,text/html`. The form's policy judges only its beginning, and browsers use its end.
@@ -69,6 +70,11 @@ impl S3 for Node {
             let sentence = "a form cannot have a lock, encryption or an offset. Nothing was stored";
             return Err(s3_error!(NotImplemented, "{sentence}"));
         }
+        for (name, sum) in checksum_fields!(form) {
+            if let Some(sum) = sum {
+                set_from_client(&mut headers, &format!("{CHECKSUM_PREFIX}{name}"), sum)?;
+            }
+        }
         for (name, value) in [
             ("cache-control", form.cache_control),
             ("content-disposition", form.content_disposition),
@@ -78,11 +84,6 @@ impl S3 for Node {
             ("content-type", form.content_type),
             ("expires", form.expires),
             ("x-amz-acl", form.acl.map(|it| it.as_str().into())),
-            ("x-amz-checksum-crc32", form.checksum_crc32),
-            ("x-amz-checksum-crc32c", form.checksum_crc32c),
-            ("x-amz-checksum-crc64nvme", form.checksum_crc64nvme),
-            ("x-amz-checksum-sha1", form.checksum_sha1),
-            ("x-amz-checksum-sha256", form.checksum_sha256),
             ("x-amz-tagging", form.tagging),
         ] {
             if let Some(value) = value {

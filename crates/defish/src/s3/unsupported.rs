@@ -4,10 +4,10 @@
 use axum::http::{HeaderMap, HeaderValue, Method};
 use s3s::{S3Result, s3_error};
 
-use super::checks::{CHECKSUM_NAMES, CHECKSUM_PREFIX};
 use super::conditions::{DELETE_IF_DATE, DELETE_IF_SIZE, bare_etag, is_condition_or_source};
 use super::headers::{STORED_HEADERS, parse_date};
 use super::request::Request;
+use crate::checksum::{CHECKSUM_PREFIX, is_checksum_name};
 
 /// How the headers of such features begin.
 const HEADER_PREFIXES: [&str; 6] = [
@@ -142,7 +142,7 @@ fn has_quoted_star(etags: &str) -> bool {
 
 /// Whether the name of a header, or of a form's field, is that of a condition, a source or an unknown checksum. A form cannot have these.
 pub fn is_refused_in_form(name: &str) -> bool {
-    let is_known = |kind| CHECKSUM_NAMES.contains(&kind) || ["algorithm", "type"].contains(&kind);
+    let is_known = |kind| is_checksum_name(kind) || ["algorithm", "type"].contains(&kind);
     let checksum = name.strip_prefix(CHECKSUM_PREFIX);
     is_condition_or_source(name) || !checksum.is_none_or(is_known)
 }
@@ -163,18 +163,16 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
         return true;
     }
     let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
-    let is_checksum =
-        |name: &str| CHECKSUM_NAMES.contains(&name.trim_start_matches(CHECKSUM_PREFIX));
-    let is_checksum_header = |name: &str| {
-        let kind = name.strip_prefix(CHECKSUM_PREFIX);
-        kind.is_some_and(|it| CHECKSUM_NAMES.contains(&it))
+    let is_checksum_header = |it: &str| {
+        it.strip_prefix(CHECKSUM_PREFIX)
+            .is_some_and(is_checksum_name)
     };
     match header {
         "x-amz-acl" => value.is_empty() || PRIVATE_ACLS.contains(&&*value),
         "x-amz-metadata-directive" => ["", "copy", "replace"].contains(&&*value),
         "x-amz-tagging" => value.is_empty(),
         "x-amz-bucket-object-lock-enabled" => value == "false",
-        "x-amz-checksum-algorithm" => is_checksum(&value),
+        "x-amz-checksum-algorithm" => is_checksum_name(&value),
         "x-amz-trailer" => is_checksum_header(&value),
         "x-amz-checksum-type" => ["", "composite", "full_object"].contains(&&*value),
         "x-amz-checksum-mode" => true,

@@ -11,13 +11,14 @@ use s3s::dto::{CompletedMultipartUpload, CompletedPart, ETag};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::checks::{
-    CHECKSUM_NAMES, CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined,
+    CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined,
 };
 use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
 use super::{storing::Put, xml::Xml};
-use crate::{checksum::crc_algorithm, health::Health, hex, node::Node};
+use crate::checksum::{checksum_fields, checksum_names, crc_algorithm};
+use crate::{health::Health, hex, node::Node};
 
 impl Node {
     /// Answers S3's CreateMultipartUpload: records a new upload in the file index, through Raft, and returns its id. The record has
@@ -47,8 +48,7 @@ impl Node {
         }
         file.inline = Some(condition.into());
         // An open upload has no ETag. In its place it has the kind of checksum that parts get which come without one.
-        let is_chosen = |name: &&str| algorithm.iter().any(|it| it.eq_ignore_ascii_case(name));
-        file.etag = CHECKSUM_NAMES.into_iter().filter(is_chosen).collect();
+        file.etag = algorithm.unwrap_or_default().to_lowercase();
         file.headers = headers_to_keep(&request.http.headers);
         let type_header = checksum_type.map(|it| (CHECKSUM_TYPE.to_owned(), it.into_bytes()));
         file.headers.extend(type_header.clone());
@@ -199,7 +199,7 @@ async fn whole_checksum(
     let all = computed.iter().chain(&of_sums);
     let accepted =
         Vec::from_iter(all.flat_map(|it| [it, it.split('-').next().unwrap_or_default()]));
-    for name in CHECKSUM_NAMES.into_iter().filter(|_| can_verify) {
+    for name in checksum_names().filter(|_| can_verify) {
         let expected = request.header(&format!("{CHECKSUM_PREFIX}{name}"));
         if expected.is_some_and(|it| !accepted.contains(&&*format!("{name}={it}"))) {
             return Err(checksum_mismatch());
@@ -229,15 +229,9 @@ fn uploaded_part(listed: &CompletedPart, uploaded: &[UploadPart]) -> S3Result<Up
     let UploadPart { number, etag, .. } = number_and_etag(listed);
     let is_same = |part: &UploadPart| {
         let (name, sum) = part.checksum.split_once('=').unwrap_or_default();
-        let listed_sum = match name {
-            "crc32" => &listed.checksum_crc32,
-            "crc32c" => &listed.checksum_crc32c,
-            "crc64nvme" => &listed.checksum_crc64nvme,
-            "sha1" => &listed.checksum_sha1,
-            "sha256" => &listed.checksum_sha256,
-            _ => &None,
-        };
-        part.etag == etag && listed_sum.iter().all(|it| it.is_empty() || it == sum)
+        let fields = checksum_fields!(listed).into_iter();
+        let mut listed_sum = fields.filter(|it| it.0 == name).flat_map(|it| it.1);
+        part.etag == etag && listed_sum.all(|it| it.is_empty() || it == sum)
     };
     let sentence = "has not come, or has another ETag or checksum. Nothing was changed";
     match uploaded.binary_search_by_key(&number, |it| it.number) {

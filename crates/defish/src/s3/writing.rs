@@ -4,7 +4,7 @@ use defish_core::limits::PARTS;
 use defish_core::model::{Found, Order, Path, Question, Reply, Role, Why};
 use s3s::s3_error;
 
-use super::checks::{Checks, as_header};
+use super::checks::{Checks, checksum_headers};
 use super::headers::{headers_to_keep, set, with_header};
 use super::request::{Request, Response, upload_id};
 use super::storing::Put;
@@ -78,13 +78,14 @@ impl Node {
         put.file.size = size.ok_or_else(missing)?;
         request.wait_for_turn(put.file.size).await?;
         let mut checks = Checks::new(request.http.headers, request.http.trailing_headers);
+        let is_part = put.upload != 0;
         // As in S3, such a part gets the kind of checksum that its upload has. Otherwise that of the whole file could not be verified.
-        if put.upload != 0 && !checks.has_checksum() {
+        if is_part && !checks.has_checksum() {
             checks.also_compute(&self.checksum_of_upload(&put).await?);
         }
         let (named, checksum) = self.store(put, request.http.input, checks).await?;
         let mut response = with_header("etag", format!("\"{}\"", named.etag));
-        if let Some((name, sum)) = as_header(&checksum) {
+        for (name, sum) in checksum_headers(&checksum, is_part) {
             set(&mut response.headers, &name, sum);
         }
         Ok(response)

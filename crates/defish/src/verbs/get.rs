@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, Method, Response, StatusCode};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures_util::StreamExt as _;
 use raft_client::is_special_file;
 use raft_client::signals::remove_at_signal;
@@ -18,10 +19,13 @@ use tokio::{io::AsyncWriteExt as _, time::timeout};
 use super::remote::{Remote, SILENCE, expect, split_name};
 use super::retry::{retry, retry_idempotent};
 use super::transfer::{Progress, show_progress, standard_stream, unfinished};
-use crate::checksum::{CHECKSUM_NAMES, CHECKSUM_PREFIX, Sum};
+use crate::checksum::{CHECKSUM_PREFIX, Sum, checksum_names};
 
 /// The limit of Linux.
 const ACCESS_LIST_BYTES_MAX: usize = 64 << 10;
+
+/// An ETag of another length is no MD5: a proxy may have made it.
+const MD5_BYTES: usize = 16;
 
 /// A download whose first answer has come.
 struct Download<'a> {
@@ -142,12 +146,19 @@ fn mode_for_other_group(mode: u32) -> u32 {
 /// What to compute from the bytes of a download, and what must come out. `None`: the file has come in parts, and has no checksum of
 /// all its bytes.
 fn promised_checksum(headers: &HeaderMap) -> Option<(Sum, String)> {
-    let sums = CHECKSUM_NAMES.map(|name| (format!("{CHECKSUM_PREFIX}{name}"), Sum::new(name)));
-    let etag = ("etag".to_owned(), Sum::ETag(Default::default()));
-    sums.into_iter().chain([etag]).find_map(|(header, sum)| {
-        let promised = headers.get(header)?.to_str().ok()?;
-        // A longer one ends with the number of parts, and is a checksum of their checksums.
-        (promised.len() == sum.text().len()).then(|| (sum, promised.to_owned()))
+    // A checksum or an ETag that ends with a hyphen and the number of parts is made of the checksums of these parts.
+    let header = |name: &str| {
+        headers
+            .get(name)?
+            .to_str()
+            .ok()
+            .filter(|it| !it.contains('-'))
+    };
+    let promised = |name| header(&format!("{CHECKSUM_PREFIX}{name}"));
+    let found = checksum_names().find_map(|name| Some((Sum::new(name)?, promised(name)?.into())));
+    found.or_else(|| {
+        let md5 = hex_simd::decode_to_vec(header("etag")?.strip_circumfix('"', '"')?).ok()?;
+        Sum::new("md5").zip((md5.len() == MD5_BYTES).then(|| BASE64_STANDARD.encode(md5)))
     })
 }
 
@@ -179,7 +190,7 @@ async fn write(Download { s3, path, answer }: Download<'_>, file: &mut File) -> 
     }
     ensure!(size.is_none_or(|it| it == progress.done), "{broke_off}");
     ensure!(
-        checksum.is_none_or(|(sum, promised)| sum.text() == promised),
+        checksum.is_none_or(|(sum, promised)| sum.into_text() == promised),
         "the bytes were damaged on their way, and have another checksum: try again, or try another node"
     );
     // Only this reports a failure of the last write.
@@ -230,7 +241,7 @@ mod tests {
             let headers = HeaderMap::from_iter([(header.parse()?, value.parse()?)]);
             let found = promised_checksum(&headers).map(|(mut sum, promised)| {
                 sum.add(b"123456789");
-                sum.text() == promised
+                sum.into_text() == promised
             });
             assert_eq!(found, is_right, "{value}");
         }

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode, request::Builder};
 use bytes::Bytes;
 use clap::Args;
+use crc_fast::{CrcAlgorithm::Crc32IsoHdlc, Digest};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -21,7 +22,7 @@ use wire::tls::believing;
 
 use super::retry::Temporary;
 use crate::s3::{REGION, UNRESERVED, iso_date};
-use crate::{checksum::Sum, hex, locked};
+use crate::{checksum::crc_text, hex, locked};
 
 /// The longest answer in XML that is read.
 const XML_BYTES_MAX: usize = 16 << 10;
@@ -134,12 +135,15 @@ impl Remote {
         let head = Bytes::from(format!("{size:x}\r\n"));
         // The chunk of an empty file is the last one.
         let last_chunk = if size > 0 { "\r\n0\r\n" } else { "" };
-        let tail = move |sum: &Sum| format!("{last_chunk}{TRAILER}:{}\r\n\r\n", sum.text());
-        let sum = Arc::new(Mutex::new(Sum::new("crc32")));
+        let tail = move |sum: &Digest| {
+            let sum = crc_text(Crc32IsoHdlc, sum.finalize());
+            format!("{last_chunk}{TRAILER}:{sum}\r\n\r\n")
+        };
+        let sum = Arc::new(Mutex::new(Digest::new(Crc32IsoHdlc)));
         let length = size + (head.len() + tail(&locked(&sum)).len()) as u64;
         let (bytes, adding) = (bytes.into_data_stream(), sum.clone());
         let body = stream::iter([Ok(head)])
-            .chain(bytes.inspect_ok(move |piece| locked(&adding).add(piece)))
+            .chain(bytes.inspect_ok(move |piece| locked(&adding).update(piece)))
             .chain(stream::once(async move { Ok(tail(&locked(&sum)).into()) }));
         let request = request
             .header("content-encoding", "aws-chunked")
