@@ -669,6 +669,13 @@ def old_signatures():
         signer.add_auth(request)
         answer = answer_to("GET", request.url, request.headers)
         assert answer.status == status and code in answer.read(), date
+    # boto3 signs the path of a bucket with a slash at its end, and sends it without one.
+    old = boto3.client("s3", endpoint_url=sys.argv[1], region_name="us-east-1", config=Config(signature_version="s3"))
+    old.create_bucket(Bucket="old")
+    assert old.list_objects_v2(Bucket="old")["KeyCount"] == 0
+    assert answer_to("HEAD", old.generate_presigned_url("head_bucket", Params={"Bucket": "old"})).status == 200
+    folder = old.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "c/"})
+    assert [answer_to("GET", it).status for it in (folder, folder.replace("/c/?", "/c?"))] == [404, 403]
     # As s3cmd signs.
     signer._get_date = lambda: ""
     request = AWSRequest("GET", sys.argv[1] + "/one/c?response-expires=0&partNumber=1", {"x-amz-date": format_datetime(now)})

@@ -13,7 +13,7 @@ use s3s::{Body, S3Request, S3Result, s3_error};
 use s3s_sigv2::{AuthorizationV2, Mode, calculate_signature, create_string_to_sign};
 use subtle::ConstantTimeEq as _;
 
-use super::headers::parse_date;
+use super::{headers::parse_date, request::split_path};
 
 /// How old a signature in a header may be.
 const AGE_MAX: Duration = Duration::from_mins(15);
@@ -41,9 +41,14 @@ pub async fn verify(head: &mut Parts, keys: &impl S3Auth) -> S3Result<()> {
         }));
     params.sort();
     let (method, path) = (head.method.as_str(), head.uri.path());
-    let text = create_string_to_sign(mode, method, path, Some(&params), &headers, None);
-    let expected = calculate_signature(secret_key.expose(), &text);
-    if !bool::from(expected.as_bytes().ct_eq(&signature)) {
+    let is_signed_as = |path: &str| {
+        let text = create_string_to_sign(mode, method, path, Some(&params), &headers, None);
+        let expected = calculate_signature(secret_key.expose(), &text);
+        bool::from(expected.as_bytes().ct_eq(&signature))
+    };
+    // boto3 sends `/BUCKET`, and signs `/BUCKET/`, which is the same bucket. After the name of a file, a slash would name another file.
+    let is_bucket = split_path(path).1.is_empty() && !path.ends_with('/');
+    if !is_signed_as(path) && !(is_bucket && is_signed_as(&format!("{path}/"))) {
         return Err(s3_error!(SignatureDoesNotMatch));
     }
     head.extensions.insert(Verified {
