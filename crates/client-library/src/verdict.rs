@@ -35,6 +35,9 @@ const LOG_FULL_PERCENT: u64 = 90;
 const LAST_RESORT: &str =
     ", or, if too many are gone for good, begin a new cluster with the rest: raft-client recover";
 
+/// What a person can do when a node does not serve. Its status has the symptom, and only its log has what its program has said.
+const READ_ITS_LOG: &str = "if this lasts, read the log of that node";
+
 /// How many members without a vote are named, and how many commands one sentence has.
 const NAMED_MAX: usize = 5;
 
@@ -454,8 +457,7 @@ impl<'a> ClusterView<'a> {
             "the leader, {}, does not serve: {reason}",
             display_name(leader)
         );
-        // There is no advice for this.
-        Some(rated(State::Down, what, ""))
+        Some(rated(State::Down, what, READ_ITS_LOG))
     }
 
     /// The nodes, except the leader, that say that they do not serve. Without a leader no node serves, and all give the
@@ -467,8 +469,15 @@ impl<'a> ClusterView<'a> {
             let is_leader = leader.is_some_and(|leader| is_answer_of(answer, leader));
             !is_leader && (is_served || answer.takes_no_part)
         });
-        let sentences = answers.filter_map(|answer| does_not_serve(answer));
-        sentences.map(move |what| rated(self.look_or_down(), what, ""))
+        answers.filter_map(move |answer| {
+            // A node that takes no part has its own advice in its reason.
+            let advice = if answer.takes_no_part {
+                ""
+            } else {
+                READ_ITS_LOG
+            };
+            Some(rated(self.look_or_down(), does_not_serve(answer)?, advice))
+        })
     }
 
     /// The nodes that live: those that answer, and members that the member map shows as alive. Anybody can invent others.
@@ -877,13 +886,17 @@ mod tests {
                 3,
                 |all| all[0].not_serving = "it has applied 5 of 100 entries".to_owned(),
                 State::Down,
-                &["the leader, n1, does not serve: it has applied 5 of 100"],
+                &[
+                    "the leader, n1, does not serve: it has applied 5 of 100 entries: if this lasts, read the log",
+                ],
             ),
             (
                 3,
                 |all| all[1].not_serving = "it has applied 5 of 100 entries".to_owned(),
                 State::Look,
-                &["n2 does not serve: it has applied 5 of 100"],
+                &[
+                    "n2 does not serve: it has applied 5 of 100 entries: if this lasts, read the log",
+                ],
             ),
             (
                 // It answers, and has lost its log.
