@@ -243,6 +243,12 @@ fn each_zone_gets_a_copy() {
         });
     let status = files.says(1, &["status", "--json"]);
     assert!(status.contains("\"zone\": \"garage\""), "{status}");
+    let status = files.says(1, &["status"]);
+    let zones = Vec::from_iter(status.lines().filter(|it| it.contains(", zone ")));
+    assert!(
+        matches!(zones[..], [it] if it.starts_with("n4: ") && it.ends_with("zone garage")),
+        "{status}"
+    );
 }
 
 #[test]

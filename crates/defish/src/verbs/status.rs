@@ -2,6 +2,7 @@
 
 use std::io::{Write as _, stdout};
 
+use super::printable;
 use crate::{health::Health, index::IndexClient};
 
 /// The exit code when a person should look.
@@ -50,7 +51,11 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
             false => "",
         };
         let (node, percent, copies) = (&store.node, store.disk_percent, copies(store.copies));
-        writeln!(out, "{node}: disk {percent} % full, {copies}{state}")?;
+        let zone = match &*store.zone {
+            "" => String::new(),
+            zone => format!(", zone {}", printable(zone)),
+        };
+        writeln!(out, "{node}: disk {percent} % full, {copies}{zone}{state}")?;
         if store.has_aside {
             writeln!(
                 out,
