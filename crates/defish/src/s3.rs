@@ -35,12 +35,15 @@ pub use self::{lists::UNRESERVED, request::Request, service::Service};
 pub use self::{storing::PIECE_BYTES, xml::iso_date};
 use crate::{index::IndexError, node::Node};
 use conditions::Conditions;
-use headers::with_header;
+use headers::{set, with_header};
 use request::Response;
 use uploads::upload_of;
 
 /// The region that clients are told. They may sign for any other name of small letters, digits and hyphens.
 pub const REGION: &str = "us-east-1";
+
+/// The answer to a DELETE has this header if there was no such file. S3 itself does not tell that.
+pub const WAS_MISSING: &str = "x-defish-was-missing";
 
 /// What a client hears if the log does not count enough of the nodes that have taken its bytes.
 const TOO_FEW_HOLDERS: &str = "too few running nodes have the bytes, probably because nodes have just joined or restarted, or are \
@@ -84,7 +87,7 @@ impl S3Route for Node {
         }
         // All other operations begin with this query. It fails if the key was revoked, or if the bucket does not exist.
         let found = self.find(&mut path).await?;
-        let no_content = S3Response::with_status(Body::empty(), StatusCode::NO_CONTENT);
+        let mut no_content = S3Response::with_status(Body::empty(), StatusCode::NO_CONTENT);
         // Such as `?policy` or `?tagging`.
         if let Some(setting) = settings::asked_for(&request) {
             return settings::answer(setting, is_file.then_some(found));
@@ -111,6 +114,9 @@ impl S3Route for Node {
                 Ok(no_content)
             }
             ("DELETE", true) => {
+                if found.file.is_none() {
+                    set(&mut no_content.headers, WAS_MISSING, "true");
+                }
                 self.delete_one(&request, path, found.file).await?;
                 Ok(no_content)
             }

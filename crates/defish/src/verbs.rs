@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use raft_client::Credentials;
 
-use crate::index::{IndexClient, raft_client};
+use crate::index::{IndexClient, IndexError, raft_client};
 use crate::serve::PORT;
 
 /// What `defish --help` ends with.
@@ -52,7 +52,7 @@ pub enum Verb {
     },
     /// Remove a file
     ///
-    /// As in S3, this succeeds if there is no such file. It takes no folder or pattern: for those, use `aws s3 rm --recursive`.
+    /// As in S3, this succeeds if there is no such file, and only warns. It takes no folder or pattern: for those, use `aws s3 rm --recursive`.
     Delete {
         /// Its bucket and its name
         remote: String,
@@ -142,6 +142,12 @@ impl Raft {
         let stores = match index.stores().await {
             Err(error) if self.endpoints.contains(&format!(":{PORT}")) => anyhow::bail!(
                 "{PORT} is the port of S3, and this command asks the log: name port 6004 in --endpoints or RAFT_ENDPOINTS. {error}"
+            ),
+            // Every version of the file store answers this question.
+            Err(IndexError::Refused(refusal)) => anyhow::bail!(
+                "this cluster does not run the file store, and nothing was changed. Check RAFT_ENDPOINTS, or start a new cluster with \
+                 --serve defish. Its program has answered {:?}",
+                refusal.sentence
             ),
             stores => stores?,
         };

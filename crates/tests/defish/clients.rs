@@ -89,7 +89,7 @@ fn clients_that_nobody_here_wrote_find_everything_as_s3_has_it() {
 }
 
 /// Begins a request like `GET /photos?uploads=` to a node, and does not wait for the answer.
-fn send(files: &Files, node: usize, key: &Key, line: &str, body: &[u8]) -> Sent {
+pub fn send(files: &Files, node: usize, key: &Key, line: &str, body: &[u8]) -> Sent {
     let at = (files.cluster.node(node).ip, 6006).into();
     let (mut client, body) = (Client::new(at, key.clone(), SOON), body.to_vec());
     let line = line.to_owned();
@@ -109,7 +109,7 @@ fn send(files: &Files, node: usize, key: &Key, line: &str, body: &[u8]) -> Sent 
 
 type Sent = tokio::task::JoinHandle<Answer>;
 
-fn answer_to(files: &Files, sent: Sent) -> Answer {
+pub fn answer_to(files: &Files, sent: Sent) -> Answer {
     files.cluster.block_on(sent).unwrap()
 }
 

@@ -362,6 +362,48 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
 }
 
 #[test]
+fn delete_says_when_the_files_of_a_folder_stay() {
+    let files = Files::started(1);
+    files.says(1, &["put", "/dev/null", "photos/2026/cat.jpg"]);
+    let warning = |name| {
+        let deleted = files.run(1, &["delete", name]);
+        assert!(deleted.status.success(), "{deleted:?}");
+        String::from_utf8(deleted.stderr).unwrap()
+    };
+    for name in ["photos/2026", "photos/2026/", "photos/*"] {
+        assert!(warning(name).contains("nothing was deleted"), "{name}");
+    }
+    // Some clients mark a folder with an empty file.
+    let mark = clients::send(
+        &files,
+        1,
+        &clients::new_key(&files, 1),
+        "PUT /photos/2026/",
+        b"",
+    );
+    assert_eq!(clients::answer_to(&files, mark).status, 200);
+    assert!(warning("photos/2026/").contains("the files in it stay"));
+    assert_eq!(warning("photos/2026/cat.jpg"), "");
+    assert_eq!(files.says(1, &["ls", "photos/"]), "");
+}
+
+#[test]
+fn commands_say_that_a_cluster_runs_another_program() {
+    let mut cluster = cluster::Cluster::new(1);
+    cluster.set("LEEKY_FOUND_ALONE", "true");
+    cluster.start_all();
+    cluster.wait_for_voters(1, SOON);
+    let key = Vec::new();
+    let files = Files { cluster, key };
+    for verb in ["status", "ls"] {
+        let refused = files.run(1, &[verb]);
+        let said = String::from_utf8_lossy(&refused.stderr);
+        assert!(said.contains("does not run the file store"), "{said}");
+        assert_eq!(refused.status.code(), Some(1));
+    }
+}
+
+#[test]
 fn a_revoked_key_opens_nothing() {
     let files = Files::started(1);
     let here = files.file("here");
