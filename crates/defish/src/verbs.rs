@@ -20,6 +20,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use raft_client::Credentials;
 
+use crate::health::Health;
 use crate::index::{IndexClient, IndexError, raft_client};
 use crate::serve::PORT;
 
@@ -181,11 +182,11 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Get { remote, local, s3 } => get::run(&s3.open()?, &remote, &local).await,
         Verb::Delete { remote, s3 } => delete::run(&s3.open()?, &remote).await,
         Verb::Ls { damaged, raft, .. } if damaged => {
-            held::print_damaged(&raft.index().await?).await
+            held::print_bad_files(&raft.index().await?, Health::is_lost).await
         }
         Verb::Ls {
             unreadable, raft, ..
-        } if unreadable => held::print_unreadable(&raft.index().await?).await,
+        } if unreadable => held::print_bad_files(&raft.index().await?, Health::is_unreadable).await,
         Verb::Ls { remote, raft, .. } => held::ls(&raft.index().await?, &remote).await,
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,

@@ -108,23 +108,22 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     for_all_buckets(index, List::default(), print).await
 }
 
-/// `None`: the counts show that all parts can be read, so nobody need search the files.
-async fn health_if_parts_may_be_lost(index: &IndexClient) -> Result<Option<Health>> {
+/// `defish ls --damaged` and `--unreadable`: prints the files with a part that `is_wanted`, and warns of open uploads that have lost a
+/// part. A store that leaves stays on the list until the [lost](Health::is_lost) files are deleted or written again.
+pub async fn print_bad_files(
+    index: &IndexClient,
+    is_wanted: fn(&Health, &Part) -> bool,
+) -> Result<()> {
     let health = Health::query(index).await?;
     if health.warns(NONE_STARTED) {
         output::complain(NONE_STARTED);
     }
-    Ok(health.may_have_lost_parts().then_some(health))
-}
-
-/// `defish ls --damaged`: prints the files with a part that [is lost](Health::is_lost). A store that leaves stays on the list until
-/// these files are deleted or written again.
-pub async fn print_damaged(index: &IndexClient) -> Result<()> {
-    let Some(health) = health_if_parts_may_be_lost(index).await? else {
+    // Most of the time the counts show that all parts can be read, so nobody need search the files.
+    if !health.may_have_lost_parts() {
         return Ok(());
-    };
-    let is_lost = |part: &Part| health.is_lost(part);
-    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_lost).await;
+    }
+    let is_wanted = |part: &Part| is_wanted(&health, part);
+    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_wanted).await;
     for_all_buckets(index, List::default(), print).await?;
     let uploads = List {
         uploads: true,
@@ -132,16 +131,6 @@ pub async fn print_damaged(index: &IndexClient) -> Result<()> {
     };
     let warn = async |at: &Path, page| warn_of_uploads(index, &health, at, page).await;
     for_all_buckets(index, uploads, warn).await
-}
-
-/// `defish ls --unreadable`: prints the files with a part that [nobody can read now](Health::is_unreadable).
-pub async fn print_unreadable(index: &IndexClient) -> Result<()> {
-    let Some(health) = health_if_parts_may_be_lost(index).await? else {
-        return Ok(());
-    };
-    let is_wanted = |part: &Part| health.is_unreadable(part);
-    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_wanted).await;
-    for_all_buckets(index, List::default(), print).await
 }
 
 /// Names those of the open `uploads` that have lost a part. They are not on standard output: a file with the same name may be good.
