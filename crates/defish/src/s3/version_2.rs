@@ -9,11 +9,12 @@ use axum::http::header::{AUTHORIZATION, HeaderValue};
 use axum::http::{HeaderMap, Uri, request::Parts};
 use percent_encoding::percent_decode_str;
 use s3s::auth::{Credentials, S3Auth};
+use s3s::path::check_bucket_name;
 use s3s::{Body, S3Request, S3Result, s3_error};
 use s3s_sigv2::{AuthorizationV2, Mode, calculate_signature, create_string_to_sign};
 use subtle::ConstantTimeEq as _;
 
-use super::{headers::parse_date, request::split_path};
+use super::headers::parse_date;
 
 /// How old a signature in a header may be.
 const AGE_MAX: Duration = Duration::from_mins(15);
@@ -47,7 +48,7 @@ pub async fn verify(head: &mut Parts, keys: &impl S3Auth) -> S3Result<()> {
         bool::from(expected.as_bytes().ct_eq(&signature))
     };
     // boto3 sends `/BUCKET`, and signs `/BUCKET/`, which is the same bucket. After the name of a file, a slash would name another file.
-    let is_bucket = split_path(path).1.is_empty() && !path.ends_with('/');
+    let is_bucket = path.strip_prefix('/').is_some_and(check_bucket_name);
     if !is_signed_as(path) && !(is_bucket && is_signed_as(&format!("{path}/"))) {
         return Err(s3_error!(SignatureDoesNotMatch));
     }
