@@ -645,6 +645,9 @@ def forms():
         assert post_form("forms/cat", **{field: "5"}) == 501, field
         assert post_form("forms/cat", file_name=field, changed={field: None, "${filename}": "5"}, **{field: "5"}) == 501, field
     assert post_form("forms/cat", headers={"x-amz-if-match-size": "5"}) == 501
+    for field in ("x-amz-server-side-encryption-customer-key", "x-amz-object-lock-retain-until-date", "x-amz-write-offset-bytes"):
+        assert post_form("forms/cat", **{field: "5"}) == 501, field
+    assert post_form("form", acl="public-read", **{"x-amz-grant-read": "id=5", "x-amz-website-redirect-location": "/"}) == 204
     chosen, empty = '"file"; filename="dog"', '"file"; filename=""'
     for fields, status in [([chosen], 400), ([empty, chosen], 400), ([empty, empty, '"submit"'], 204)]:
         more = "".join(f"\r\n--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n" for field in fields)
@@ -676,6 +679,8 @@ def old_signatures():
     assert answer_to("HEAD", old.generate_presigned_url("head_bucket", Params={"Bucket": "old"})).status == 200
     folder = old.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "c/"})
     assert [answer_to("GET", it).status for it in (folder, folder.replace("/c/?", "/c?"))] == [404, 403]
+    file = presign(HmacV1QueryAuth(boto3.Session().get_credentials()), "GET", "/one%2F/")
+    assert [answer_to("GET", it).status for it in (file, file.replace("%2F/?", "%2F?"))] == [404, 403]
     # As s3cmd signs.
     signer._get_date = lambda: ""
     request = AWSRequest("GET", sys.argv[1] + "/one/c?response-expires=0&partNumber=1", {"x-amz-date": format_datetime(now)})

@@ -8,8 +8,7 @@ use defish_core::model::{Headers, UploadPart};
 use md5::{Digest as _, Md5};
 use s3s::{S3Result, TrailingHeaders, s3_error};
 
-pub use crate::checksum::CHECKSUM_PREFIX;
-use crate::checksum::{Sum, checksum_names, crc_algorithm, crc_text};
+use crate::checksum::{CHECKSUM_PREFIX, Sum, checksum_names, crc_algorithm, crc_text};
 use crate::hex;
 
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.

@@ -3,12 +3,12 @@
 use defish_core::model::{Headers, Named, Order, ReplaceHeaders, Role};
 use s3s::{S3Error, S3ErrorCode, S3Result, dto, s3_error};
 
-use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, checksum_headers};
+use super::checks::{CHECKSUM_TYPE, Checks, checksum_headers};
 use super::conditions::Conditions;
 use super::finding::{download, outside_of_file};
 use super::request::{Request, Response, split_path};
 use super::{headers::checksums, storing::Put, xml::Xml};
-use crate::node::Node;
+use crate::{checksum::CHECKSUM_PREFIX, node::Node};
 
 impl Node {
     /// Answers S3's CopyObject and UploadPartCopy: reads the file `source`, and stores its bytes again at the destination `put`. There

@@ -154,7 +154,7 @@ fn check<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> S3Result<()> {
     refuse_names(names.iter().map(String::as_str))
 }
 
-/// Refuses a form if one of these fields or headers is a condition, the source of a copy, or a checksum of an unknown kind.
+/// Refuses a form if one of these fields or headers [asks for what a form cannot do](is_refused_in_form).
 pub fn refuse_names<'a>(mut names: impl Iterator<Item = &'a str>) -> S3Result<()> {
     match names.find(|it| is_refused_in_form(it)) {
         Some(name) => Err(s3_error!(

@@ -62,14 +62,6 @@ impl S3 for Node {
         let location = location(&request, bucket, key);
         refuse_names(request.headers.keys().map(HeaderName::as_str))?;
         let (form, mut headers) = (request.input, HeaderMap::new());
-        let has_lock =
-            form.object_lock_mode.is_some() || form.object_lock_legal_hold_status.is_some();
-        let has_encryption =
-            form.server_side_encryption.is_some() || form.sse_customer_algorithm.is_some();
-        if has_lock || has_encryption || form.write_offset_bytes.is_some() {
-            let sentence = "a form cannot have a lock, encryption or an offset. Nothing was stored";
-            return Err(s3_error!(NotImplemented, "{sentence}"));
-        }
         for (name, sum) in checksum_fields!(form) {
             if let Some(sum) = sum {
                 set_from_client(&mut headers, &format!("{CHECKSUM_PREFIX}{name}"), sum)?;

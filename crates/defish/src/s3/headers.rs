@@ -9,7 +9,8 @@ use httpdate::{fmt_http_date, parse_http_date};
 use s3s::{S3Response, S3Result, s3_error};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::checks::{CHECKSUM_PREFIX, CHECKSUM_TYPE};
+use super::checks::CHECKSUM_TYPE;
+use crate::checksum::CHECKSUM_PREFIX;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
 pub const STORED_HEADERS: [&str; 6] = [

@@ -19,6 +19,9 @@ const HEADER_PREFIXES: [&str; 6] = [
     "x-amz-write-offset-bytes",
 ];
 
+/// A form may have these among them, and they are ignored, as its field `acl` is. No file gets more readers by that.
+const IGNORED_IN_FORM: [&str; 2] = ["x-amz-grant-", "x-amz-website-redirect-location"];
+
 /// What every file is, so that it may be asked for.
 const PRIVATE_ACLS: [&str; 3] = ["private", "bucket-owner-full-control", "bucket-owner-read"];
 
@@ -84,7 +87,7 @@ fn stands_for_header(request: &Request, name: &str, value: &str) -> bool {
     let name = &*name.to_ascii_lowercase();
     // Bun puts `response-content-type` into the address of an upload. Accept it, although only a download uses it.
     let is_stored = STORED_HEADERS.contains(&name.trim_prefix("response-"));
-    if is_condition_or_source(name) || HEADER_PREFIXES.iter().any(|it| name.starts_with(it)) {
+    if is_condition_or_source(name) || begins_with_any(name, &HEADER_PREFIXES) {
         request.header(name) == Some(value)
     } else if name.starts_with("x-amz-") || name == "content-md5" {
         request.has("X-Amz-Signature") || request.http.headers.contains_key(name)
@@ -140,11 +143,18 @@ fn has_quoted_star(etags: &str) -> bool {
     etags.any(|it| it.contains('*') && it != "*")
 }
 
-/// Whether the name of a header, or of a form's field, is that of a condition, a source or an unknown checksum. A form cannot have these.
+/// Whether the name of a header, or of a form's field, is that of a condition, a source, an unknown checksum, or a feature such as
+/// encryption. A form cannot have these.
 pub fn is_refused_in_form(name: &str) -> bool {
     let is_known = |kind| is_checksum_name(kind) || ["algorithm", "type"].contains(&kind);
     let checksum = name.strip_prefix(CHECKSUM_PREFIX);
-    is_condition_or_source(name) || !checksum.is_none_or(is_known)
+    let is_feature =
+        begins_with_any(name, &HEADER_PREFIXES) && !begins_with_any(name, &IGNORED_IN_FORM);
+    is_condition_or_source(name) || !checksum.is_none_or(is_known) || is_feature
+}
+
+fn begins_with_any(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|it| name.starts_with(it))
 }
 
 /// Checks the headers of a request, or the fields of a form.
@@ -177,6 +187,6 @@ fn is_supported(header: &str, value: &HeaderValue) -> bool {
         "x-amz-checksum-type" => ["", "composite", "full_object"].contains(&&*value),
         "x-amz-checksum-mode" => true,
         _ if header.starts_with(CHECKSUM_PREFIX) => is_checksum_header(header),
-        _ => !HEADER_PREFIXES.iter().any(|it| header.starts_with(it)),
+        _ => !begins_with_any(header, &HEADER_PREFIXES),
     }
 }

@@ -10,14 +10,12 @@ use prost::Message as _;
 use s3s::dto::{CompletedMultipartUpload, CompletedPart, ETag};
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::checks::{
-    CHECKSUM_PREFIX, CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined,
-};
+use super::checks::{CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined};
 use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
 use super::{storing::Put, xml::Xml};
-use crate::checksum::{checksum_fields, checksum_names, crc_algorithm};
+use crate::checksum::{CHECKSUM_PREFIX, checksum_fields, checksum_names, crc_algorithm};
 use crate::{health::Health, hex, node::Node};
 
 impl Node {
