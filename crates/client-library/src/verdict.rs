@@ -471,10 +471,9 @@ impl<'a> ClusterView<'a> {
         });
         answers.filter_map(move |answer| {
             // A node that takes no part has its own advice in its reason.
-            let advice = if answer.takes_no_part {
-                ""
-            } else {
-                READ_ITS_LOG
+            let advice = match answer.takes_no_part {
+                true => "",
+                false => READ_ITS_LOG,
             };
             Some(rated(self.look_or_down(), does_not_serve(answer)?, advice))
         })

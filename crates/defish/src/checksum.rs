@@ -78,7 +78,7 @@ impl Sum {
     }
 }
 
-/// Gives all kinds one type, which the library's own trait cannot.
+/// Lets one `Box` hold a checksum of any kind. The trait of the S3 library cannot be used with `dyn`.
 trait Hasher: Send + Sync {
     fn add(&mut self, bytes: &[u8]);
     fn into_text(self: Box<Self>) -> String;

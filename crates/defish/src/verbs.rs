@@ -53,7 +53,8 @@ pub enum Verb {
     },
     /// Remove a file
     ///
-    /// As in S3, this succeeds if there is no such file, and only warns. It takes no folder or pattern: for those, use `aws s3 rm --recursive`.
+    /// As in S3, this succeeds if there is no such file, and only warns. It takes no folder or pattern: for those, use
+    /// `aws s3 rm --recursive`.
     Delete {
         /// Its bucket and its name
         remote: String,

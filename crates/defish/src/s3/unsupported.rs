@@ -19,7 +19,7 @@ const HEADER_PREFIXES: [&str; 6] = [
     "x-amz-write-offset-bytes",
 ];
 
-/// A form may have these among them, and they are ignored, as its field `acl` is. No file gets more readers by that.
+/// Of the [`HEADER_PREFIXES`], a form may have these. They are ignored, as its field `acl` is: the file stays private.
 const IGNORED_IN_FORM: [&str; 2] = ["x-amz-grant-", "x-amz-website-redirect-location"];
 
 /// What every file is, so that it may be asked for.

@@ -146,15 +146,10 @@ fn mode_for_other_group(mode: u32) -> u32 {
 /// What to compute from the bytes of a download, and what must come out. `None`: the file has come in parts, and has no checksum of
 /// all its bytes.
 fn promised_checksum(headers: &HeaderMap) -> Option<(Sum, String)> {
+    let header = |name: &str| headers.get(name)?.to_str().ok();
     // A checksum or an ETag that ends with a hyphen and the number of parts is made of the checksums of these parts.
-    let header = |name: &str| {
-        headers
-            .get(name)?
-            .to_str()
-            .ok()
-            .filter(|it| !it.contains('-'))
-    };
-    let promised = |name| header(&format!("{CHECKSUM_PREFIX}{name}"));
+    let promised =
+        |name| header(&format!("{CHECKSUM_PREFIX}{name}")).filter(|it| !it.contains('-'));
     let found = checksum_names().find_map(|name| Some((Sum::new(name)?, promised(name)?.into())));
     found.or_else(|| {
         let md5 = hex_simd::decode_to_vec(header("etag")?.strip_circumfix('"', '"')?).ok()?;
