@@ -412,7 +412,7 @@ def uploads():
 
 
 def checksums():
-    """Each kind is verified, stored and given back, in every way in which bytes can come."""
+    """Each kind is verified, stored and given back: in a PUT, a copy, a form and an upload in parts."""
     digits = b"123456789"
     # From the Python packages awscrt and xxhash.
     sums = {"CRC32C": "4waSgw==", "CRC64NVME": "rosUhgp5mIg=", "XXHASH3": "ctyxi2ehff8=", "XXHASH64": "jLhB20DmroM="}
