@@ -282,10 +282,15 @@ impl<'a> ClusterView<'a> {
             let node = status.node.as_ref()?;
             // The node's own answer, if it gave one.
             let answer = answers.iter().find(|answer| is_answer_of(answer, node));
+            // Another node answers at its address, as after its data directory was emptied.
+            let has_its_address = |it: &NodeReference| it.address == node.address;
+            let mut answering = answers.iter().filter_map(|it| it.node.as_ref());
+            let is_displaced = answer.is_none() && answering.any(has_its_address);
+            let seems_gone = is_displaced || refuses(node, &seen.refused);
             Some(NodeView {
                 node,
                 status,
-                lives: lives(node, status, view, answer.is_some(), &seen.refused),
+                lives: lives(node, status, view, answer.is_some(), seems_gone),
                 // The node runs, but says that it stays out of Raft, for example because its log is lost.
                 takes_no_part: answer.is_some_and(|answer| answer.takes_no_part),
                 // The node is a lagging voter that appends no entries, for example because its disk is full.
@@ -479,11 +484,11 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// The nodes that live: those that answer, and members that the member map shows as alive. Anybody can invent others.
+    /// The nodes that live: those that answer, and living members that the member map shows as alive. Anybody can invent others.
     fn living_nodes(&self) -> impl Iterator<Item = &'a NodeReference> {
         let own = self.answers.iter().filter_map(|it| it.node.as_ref());
         let members = self.nodes.iter().filter(|it| is_member(it.status));
-        let alive = members.filter(|it| it.status.health == "alive");
+        let alive = members.filter(|it| it.lives && it.status.health == "alive");
         own.chain(alive.map(|it| it.node))
     }
 
@@ -627,8 +632,8 @@ fn is_member(status: &NodeStatus) -> bool {
 }
 
 /// Whether `node` counts as alive in the health check of a cluster. `view` is the most trusted status answer, usually the
-/// leader's, and `status` is what `view` says about the node. `has_answered`: the node has answered this client. `refused`: the
-/// addresses that have refused this client's TCP connection.
+/// leader's, and `status` is what `view` says about the node. `has_answered`: the node has answered this client. `seems_gone`:
+/// at its address, this client has found nothing that listens, or another node.
 ///
 /// If `view` comes from a leader, the time since the leader's last contact with the node decides, because a node that the leader
 /// cannot reach is of no use. Otherwise the client's own attempt and the gossip health decide.
@@ -637,26 +642,25 @@ fn lives(
     status: &NodeStatus,
     view: &StatusReply,
     has_answered: bool,
-    refused: &BTreeSet<SocketAddr>,
+    seems_gone: bool,
 ) -> bool {
     if is_answer_of(view, node) {
         // The node itself gave the answer `view`.
         return true;
     }
-    let refuses = refuses(node, refused);
     // If a new leader has not heard from the node yet (`is_unheard`), `contact_ms_ago` counts from the election. A small value
     // then proves nothing.
     let is_contact_known = !status.is_unheard || status.contact_ms_ago >= CONTACT_MAX_MS;
     if leads(view) && is_contact_known {
-        // A node that refuses this client has probably just died, so the limit is shorter. If the leader still hears from it, the
-        // client has only tried an address that does not work.
-        let time_limit = match refuses {
+        // A node that seems gone has probably just died, so the limit is shorter. If the leader still hears from it, the client has
+        // only tried an address that does not work.
+        let time_limit = match seems_gone {
             true => CONTACT_NOW_MS,
             false => CONTACT_MAX_MS,
         };
         return status.contact_ms_ago < time_limit;
     }
-    !refuses && (has_answered || status.health == "alive")
+    !seems_gone && (has_answered || status.health == "alive")
 }
 
 /// The voters that the leader hears, and that lack entries of its log, each with the last index that it has stored.
@@ -1151,6 +1155,22 @@ mod tests {
             assert!(line.contains(&command), "{line}");
             assert_eq!(verdict.troubles.len(), 1, "{line}");
         }
+    }
+
+    /// A node has just started again with an emptied data directory. Gossip and the leader still take its old id for alive.
+    #[test]
+    fn a_node_does_not_live_if_another_one_answers_at_its_address() {
+        let mut answers = cluster(3);
+        answers[0].nodes[2].contact_ms_ago = 1000;
+        answers[2].node.as_mut().unwrap().node_id = vec![4; 16].into();
+        let seen = Seen {
+            idle: BTreeSet::from([vec![3; 16].into()]),
+            ..Seen::default()
+        };
+        let verdict = judge(&answers.iter().collect::<Vec<_>>(), &seen);
+        assert_eq!(verdict.troubles.len(), 1, "{verdict:?}");
+        let line = verdict.to_string();
+        assert!(line.contains("another node has its name now"), "{line}");
     }
 
     #[test]
