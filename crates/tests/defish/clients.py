@@ -159,18 +159,27 @@ def files():
         assert {name: got.getheader(name).encode("latin-1").decode() for name in metadata} == metadata
 
 
+def one_chunk(data, trailer, checksum):
+    return b"%x\r\n%b\r\n0\r\n%b:%b\r\n\r\n" % (len(data), data, trailer.encode(), checksum.encode())
+
+
+def put_chunks(key, encoded, size, trailer):
+    """Sends a body in the encoding aws-chunked, and returns the status."""
+    headers = {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": str(size), "x-amz-trailer": trailer}
+    request = AWSRequest("PUT", f"{sys.argv[1]}/one/{key}", headers)
+    request.context["checksum"] = {"request_algorithm": {"in": "trailer"}}
+    S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
+    return status_of(urllib.request.Request(request.url, encoded, dict(request.headers), method="PUT"))
+
+
 def chunks():
     """The library for Go sends a whole file as one chunk, and its checksum after it."""
     large = os.urandom(20 * MIB)
-    headers = {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": str(len(large)), "x-amz-trailer": "x-amz-checksum-crc32"}
-    whole = b"%x\r\n%b\r\n0\r\nx-amz-checksum-crc32:%b\r\n\r\n" % (len(large), large, crc32(large).encode())
+    whole = one_chunk(large, "x-amz-checksum-crc32", crc32(large))
     # It breaks off in the middle or before the checksum, or has another checksum.
     for data, status in [(whole[:MIB], 400), (whole[:-38], 400), (whole[:-12] + b"AAAAAA==\r\n\r\n", 400), (whole, 200)]:
         refused(404, other.head_object, Bucket="one", Key="chunk")
-        request = AWSRequest("PUT", sys.argv[1] + "/one/chunk", headers)
-        request.context["checksum"] = {"request_algorithm": {"in": "trailer"}}
-        S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
-        assert status_of(urllib.request.Request(request.url, data, dict(request.headers), method="PUT")) == status, len(data)
+        assert put_chunks("chunk", data, len(large), "x-amz-checksum-crc32") == status, len(data)
     assert body(other.get_object(Bucket="one", Key="chunk")) == large
     # The checksum is announced, but a body without chunks cannot have it.
     assert send("PUT", "/one/chunk", {"x-amz-trailer": "x-amz-checksum-crc32"}, b"unchecked") == 400
@@ -412,7 +421,7 @@ def uploads():
 
 
 def checksums():
-    """Each kind is verified, stored and given back: in a PUT, a copy, a form and an upload in parts."""
+    """Each kind is verified, stored and given back: in a PUT, a copy, a form, a trailer and an upload in parts."""
     digits = b"123456789"
     # From the Python packages awscrt and xxhash.
     sums = {"CRC32C": "4waSgw==", "CRC64NVME": "rosUhgp5mIg=", "XXHASH3": "ctyxi2ehff8=", "XXHASH64": "jLhB20DmroM="}
@@ -427,6 +436,7 @@ def checksums():
         for answer in (put, copied, other.head_object(**file, ChecksumMode="ENABLED")):
             assert (answer[field], answer.get("ChecksumType")) == (right, "FULL_OBJECT"), answer
         assert [post_form("summed", digits.decode(), **{header: it}) for it in (wrong, right)] == [400, 204], kind
+        assert [put_chunks("summed", one_chunk(digits, header, it), len(digits), header) for it in (wrong, right)] == [400, 200], kind
 
         upload = {**file, "UploadId": one.create_multipart_upload(**file, ChecksumAlgorithm=kind)["UploadId"]}
         assert send("PUT", f"/one/summed?partNumber=1&uploadId={upload['UploadId']}", data=digits) == 200

@@ -14,6 +14,9 @@ use crate::hex;
 /// The header that says of what the checksum is: of all bytes of a file, or of the checksums of its parts.
 pub const CHECKSUM_TYPE: &str = "x-amz-checksum-type";
 
+/// The type of a checksum of all bytes, and the default.
+pub const FULL_OBJECT: &str = "FULL_OBJECT";
+
 /// The header that names the checksum which comes after the body.
 const TRAILER: &str = "x-amz-trailer";
 
@@ -27,7 +30,7 @@ pub fn as_header(checksum: &str) -> Option<(String, Vec<u8>)> {
 pub fn checksum_headers(checksum: &str, is_part: bool) -> Headers {
     let mut headers = Headers::from_iter(as_header(checksum));
     if !headers.is_empty() && !is_part {
-        headers.insert(CHECKSUM_TYPE.to_owned(), b"FULL_OBJECT".into());
+        headers.insert(CHECKSUM_TYPE.to_owned(), FULL_OBJECT.into());
     }
     headers
 }

@@ -9,7 +9,7 @@ use httpdate::{fmt_http_date, parse_http_date};
 use s3s::{S3Response, S3Result, s3_error};
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
-use super::checks::CHECKSUM_TYPE;
+use super::checks::{CHECKSUM_TYPE, FULL_OBJECT};
 use crate::checksum::CHECKSUM_PREFIX;
 
 /// The headers of a writer that readers get back, besides `x-amz-meta-...`.
@@ -135,7 +135,7 @@ pub fn checksums(file: &File) -> Headers {
     let mut sums = file.headers.clone();
     sums.retain(|name, _| name.starts_with(CHECKSUM_PREFIX));
     // An upload gets its type when it begins. If a part has no checksum, the file has only that type.
-    let kind = sums.remove(CHECKSUM_TYPE).unwrap_or(b"FULL_OBJECT".into());
+    let kind = sums.remove(CHECKSUM_TYPE).unwrap_or(FULL_OBJECT.into());
     if !sums.is_empty() {
         sums.insert(CHECKSUM_TYPE.to_owned(), kind);
     }

@@ -10,7 +10,7 @@ use prost::Message as _;
 use s3s::dto::{CompletedMultipartUpload, CompletedPart, ETag};
 use s3s::{S3Error, S3Result, s3_error};
 
-use super::checks::{CHECKSUM_TYPE, Checks, as_header, checksum_mismatch, combined};
+use super::checks::{CHECKSUM_TYPE, Checks, FULL_OBJECT, as_header, checksum_mismatch, combined};
 use super::conditions::Conditions;
 use super::headers::{checksums, headers_to_keep, set};
 use super::request::{Request, Response, location, upload_id};
@@ -27,14 +27,14 @@ impl Node {
         let algorithm = request.header("x-amz-checksum-algorithm");
         // S3's defaults: CRC64NVME exists only as `FULL_OBJECT`.
         let default_type = algorithm.map(|it| match &*it.to_uppercase() {
-            "CRC64NVME" => "FULL_OBJECT",
+            "CRC64NVME" => FULL_OBJECT,
             _ => "COMPOSITE",
         });
         // Amazon's library for C writes the type in small letters.
         let checksum_type = request.header(CHECKSUM_TYPE).or(default_type);
         let checksum_type = checksum_type.map(|it| it.to_uppercase());
         let is_no_crc = algorithm.is_some_and(|it| crc_algorithm(&it.to_lowercase()).is_none());
-        if is_no_crc && checksum_type.as_deref() == Some("FULL_OBJECT") {
+        if is_no_crc && checksum_type.as_deref() == Some(FULL_OBJECT) {
             let sentence = "FULL_OBJECT needs a CRC, because only those can be joined from parts. No upload has begun";
             return Err(s3_error!(InvalidRequest, "{sentence}"));
         }
@@ -188,7 +188,7 @@ async fn whole_checksum(
     // The client may have chosen the type when the upload began. `FULL_OBJECT`, the default, is a checksum of all bytes; the other
     // type is a checksum of the parts' checksums. A client that has chosen none may name either.
     let kind = file.headers.get(CHECKSUM_TYPE);
-    let is_full_object = kind.is_none_or(|it| it == b"FULL_OBJECT");
+    let is_full_object = kind.is_none_or(|it| it == FULL_OBJECT.as_bytes());
     let of_sums = combined(&parts, false).filter(|_| kind.is_none());
     // Combining 10,000 CRCs takes seconds, and other requests must not wait for that.
     let computed = wire::task::spawn_blocking(move || combined(&parts, is_full_object));
