@@ -376,7 +376,8 @@ impl Raft {
     /// Whether the entries of this leader reach no majority, while other voters that are a majority by themselves answer, and can store
     /// entries (rule: entries that do not arrive).
     fn blocks_writes(&self) -> bool {
-        let Some(leading) = self.leading() else {
+        let leading = self.leading();
+        let Some(leading) = leading.filter(|_| !test_injects_bug!(BlockedLeaderLeadsOn)) else {
             return false;
         };
         let heard = |node| leading.progress.get(&node).filter(|it| !self.is_away(it));

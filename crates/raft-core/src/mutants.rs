@@ -186,6 +186,10 @@ mutants! {
         /// An answer about another leader, boot or term decides a probe.
         AnyAnswerToProbe,
     }
+    "entries that do not arrive" {
+        /// A leader whose heartbeats arrive stays the leader, although its entries reach no majority.
+        BlockedLeaderLeadsOn,
+    }
     "leader still heard" {
         /// A voter that hears a leader grants votes all the same.
         NoRefusalBesideLeader,

@@ -79,6 +79,10 @@ const KNOWN: &[(Mutant, &str)] = &[
          fails under it",
     ),
     (
+        Mutant::BlockedLeaderLeadsOn,
+        "no simulated link loses only large packets: a_leader_whose_entries_do_not_arrive_steps_down, of the core, fails under it",
+    ),
+    (
         Mutant::RetryIsCopied,
         "no simulated client sends so large an entry: a_repeated_command_adds_no_copy, of the core, fails \
          under it",
