@@ -65,6 +65,14 @@ pub(crate) fn node_name(value: &String) -> Result<(), String> {
     )
 }
 
+/// White space around the name does not count: it is removed later.
+pub(crate) fn zone_name(value: &String) -> Result<(), String> {
+    let name = value.trim();
+    let is_good = name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control);
+    let wanted = format!("at most {NAME_BYTES_MAX} bytes without control characters");
+    require(is_good, wanted)
+}
+
 pub(crate) fn bind_ip(value: &IpAddr) -> Result<(), String> {
     let wanted = "an address of this machine, or 0.0.0.0";
     require(!value.is_multicast(), wanted)

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::checks::{
     advertise_ip, any, between, bind_ip, filter, hosts, node_name, not_seconds, odd_between, port,
-    role,
+    role, zone_name,
 };
 use crate::value::{LogFormat, Setting, Words};
 
@@ -43,9 +43,13 @@ impl Key {
         format!("LEEKY_{}", self.field.to_ascii_uppercase())
     }
 
-    /// A name without the prefix, kept because the original was started by it.
+    /// An older name of that variable, without the prefix, which still works.
     pub fn environment_alias(&self) -> Option<&'static str> {
-        (self.name == "Introducer").then_some("INTRODUCER")
+        match self.name {
+            "Introducer" => Some("INTRODUCER"),
+            "Zone" => Some("DEFISH_ZONE"),
+            _ => None,
+        }
     }
 }
 
@@ -121,6 +125,8 @@ settings! {
     data_dir: PathBuf = "DataDir", PathBuf::from("/data"), "path", any;
     /// What people call this node, unique in the cluster; `raft-client leader` prints it.
     name: String = "Name", host_name(), "text", node_name;
+    /// The rack or room of this node. Votes, and the copies of the file store, are spread over the zones. Nodes without a zone share one.
+    zone: String = "Zone", String::new(), "text", zone_name;
     /// The address that every listener binds: `0.0.0.0` is all of IPv4, `::` all of IPv6 and IPv4. When it is a single one, outgoing connections leave from it too.
     bind_ip: IpAddr = "BindIp", IpAddr::V4(Ipv4Addr::UNSPECIFIED), "IP", bind_ip;
     /// The address that others reach this node at. Empty: `BindIp` when that is a single one, else the daemon finds it, and follows it when it changes.

@@ -20,6 +20,9 @@ pub const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// Others are ignored: orchestrators set variables named after services (`LEEKY_RAFT_SERVICE_HOST`).
 const MISSPELT_EDITS_MAX: usize = 2;
 
+/// A valid name of at most this length, such as `LEEKY_ZONE`, gets one edit less: `LEEKY_ROLE` is another word.
+const SHORT_VARIABLE_BYTES: usize = 10;
+
 /// Reads the sources one after another into one configuration, and collects the problems.
 #[derive(Default)]
 struct Reader {
@@ -32,8 +35,8 @@ struct Reader {
 impl Config {
     /// Reads the configuration from a file (if any), the environment and the flags. Later ones win.
     ///
-    /// `environment` may be the whole environment of the process: only names with the prefix `LEEKY_`, and
-    /// `INTRODUCER`, are read, and empty values count as not given. `flags` are keys and values of `--set`.
+    /// `environment` may be the whole environment of the process: only names with the prefix `LEEKY_`, and their
+    /// [aliases](Key::environment_alias), are read, and empty values count as not given. `flags` are keys and values of `--set`.
     ///
     /// # Errors
     /// [`ConfigErrors`] with every problem there is, not only the first.
@@ -141,8 +144,7 @@ impl Reader {
     fn read_environment(&mut self, environment: impl Iterator<Item = (String, String)>) {
         let mut given: Vec<(String, String)> =
             environment.filter(|(_, value)| !value.is_empty()).collect();
-        // `INTRODUCER` is an alias for `LEEKY_INTRODUCER`. If both are set, the full name must win. It sorts after the alias,
-        // so it is applied last.
+        // If a variable and its alias are both set, the name with `LEEKY_` must win. It sorts after the alias, so it is applied last.
         given.sort();
         for (variable, text) in given {
             let is_set_by_variable = |key: &&Key| {
@@ -167,7 +169,9 @@ impl Reader {
         }
         let names: Vec<String> = KEYS.iter().map(Key::environment).collect();
         let near = nearest(variable, names.iter().map(String::as_str));
-        if let Some((name, edits)) = near.filter(|(_, edits)| *edits <= MISSPELT_EDITS_MAX) {
+        if let Some((name, edits)) = near
+            && edits <= MISSPELT_EDITS_MAX - usize::from(name.len() <= SHORT_VARIABLE_BYTES)
+        {
             assert!(edits > 0, "a valid name was found before");
             let sentence = format!("is unknown; {name} is meant?");
             self.problem("environment", variable, sentence);
@@ -214,6 +218,8 @@ impl Reader {
         }
         // In "info, raft=debug", the daemons would take the space for a part of the name, and ignore that level.
         config.log_level.retain(|letter| !letter.is_whitespace());
+        // A file from Windows ends its lines with a carriage return, and that node would have a zone of its own.
+        config.zone = config.zone.trim().to_owned();
         Ok(config)
     }
 }

@@ -96,6 +96,28 @@ fn flag_over_environment_over_file_over_default() {
 }
 
 #[test]
+fn a_zone_has_two_variables_and_no_white_space_around_it() {
+    let zone = |variables: &[(&str, &str)]| load("{}", variables, &[]).map(|it| it.zone);
+    assert_eq!(zone(&[]).unwrap(), "");
+    assert_eq!(zone(&[("DEFISH_ZONE", " room 1\r")]).unwrap(), "room 1");
+    let both = [("LEEKY_ZONE", "attic"), ("DEFISH_ZONE", "cellar")];
+    assert_eq!(zone(&both).unwrap(), "attic");
+    let wrong = zone(&[("LEEKY_ZONE", "a\nb")]).unwrap_err();
+    assert!(wrong.contains("without control characters"), "{wrong}");
+}
+
+#[test]
+fn a_short_variable_of_another_program_is_not_misspelt() {
+    for variable in ["LEEKY_ROLE", "LEEKY_MODE", "LEEKY_HOME"] {
+        load("{}", &[(variable, "x")], &[]).unwrap();
+    }
+    for variable in ["LEEKY_ZONES", "LEEKY_NAEM", "LEEKY_VOTE"] {
+        let wrong = load("{}", &[(variable, "x")], &[]).unwrap_err();
+        assert!(wrong.contains("is meant?"), "{wrong}");
+    }
+}
+
+#[test]
 fn the_original_starts_its_introducer_by_one_variable() {
     assert!(load("{}", &[("INTRODUCER", "1")], &[]).unwrap().introducer);
     let both = [("LEEKY_INTRODUCER", "0"), ("INTRODUCER", "1")];

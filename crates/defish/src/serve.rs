@@ -152,7 +152,10 @@ async fn serve_files(
         return give_way_to_clone(&disk, &other, &member).await;
     }
     let registration = StoreStarted {
-        store: describe_store(&disk, &member, ip).await?,
+        store: Store {
+            zone: config.zone.clone(),
+            ..describe_store(&disk, &member, ip).await?
+        },
         cluster: cluster.clone(),
         // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,
@@ -345,7 +348,6 @@ async fn describe_store(disk: &Arc<Disk>, node: &NodeReference, ip: IpAddr) -> i
         node_id: node.node_id.clone(),
         node: node.name.clone(),
         address: SocketAddr::new(ip, PORT).to_string(),
-        zone: std::env::var("DEFISH_ZONE").map_or(String::new(), |it| it.trim().into()),
         bytes,
         free,
         ..Store::default()

@@ -153,6 +153,7 @@ impl Raft {
             log_full: self.log_full,
             versions: self.program.versions,
             clock_ms: self.clock_ms(self.id),
+            zone: Some(self.options.zone),
         }
     }
 

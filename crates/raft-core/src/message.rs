@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use crate::entry::Entry;
 use crate::formats::{Format, Versions};
-use crate::ids::{Boot, Index, NodeId, Position, Term};
+use crate::ids::{Boot, Index, NodeId, Position, Term, Zone};
 
 /// One message. The sender's term rides in each: a higher one turns the receiver into a follower
 /// (§5.1), except where a leader is still heard (rule: leader still heard).
@@ -189,7 +189,7 @@ pub struct HeartbeatReply {
     pub format: Format,
 }
 
-/// How fit a node is to lead.
+/// What a node reports of itself: how fit it is to lead and to vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Health {
     /// Its disk has completed no write for ElectTimeoutMax while one is outstanding (rule: sick disk).
@@ -209,6 +209,8 @@ pub struct Health {
     pub versions: Versions,
     /// What its clock shows, in milliseconds since 1970 (rule: dates). 0: not known, or an older program.
     pub clock_ms: u64,
+    /// Its zone (rule: votes follow zones). `None`: it has not reported yet, or is an older program.
+    pub zone: Option<Zone>,
 }
 
 /// Why a leader cannot serve its clients (rule: fit successor).

@@ -350,6 +350,10 @@ mutants! {
         /// A learner is promoted without having acknowledged anything to this leader.
         PromotedUnproven,
     }
+    "votes follow zones" {
+        /// Votes stay where they are, also if one zone has all of them.
+        ZonesIgnored,
+    }
     "a stop removes nobody" {
         /// A stop that shrinks the configuration removes who stops.
         StopRemoves,

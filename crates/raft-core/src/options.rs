@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::formats::{FORMAT, Format};
+use crate::ids::Zone;
 
 /// Limits and times.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -39,6 +40,8 @@ pub struct Options {
     pub voters: usize,
     /// Once there are so many voters, automatic changes and leaves never lead to fewer (rule: graceful leave).
     pub min_voters: usize,
+    /// The zone of this node (rule: votes follow zones).
+    pub zone: Zone,
     /// A voter without contact to the leader for this long is replaced, if a learner is ready (rule: dead
     /// voter).
     pub dead_server_timeout: Duration,
@@ -80,6 +83,7 @@ impl Default for Options {
             // Automatic membership changes.
             voters: 5,
             min_voters: 3,
+            zone: 0,
             dead_server_timeout: Duration::from_secs(10),
             remove_server_timeout: Duration::from_secs(72 * 3600),
             server_stabilization_time: Duration::from_millis(500),

@@ -3,8 +3,9 @@
 //!
 //! Consul's autopilot is the model. A node that joins becomes a learner. A learner that has kept up becomes a
 //! voter, in pairs, so that the number of voters stays odd. A dead voter is replaced by a *spare*, a learner
-//! that could vote, and removed without one only after a very long time. Every change needs a majority of the
-//! old and of the new voters that answer the leader. So automatic changes never cost the cluster its majority.
+//! that could vote, and removed without one only after a very long time. Votes move to spares until they are spread
+//! evenly over the zones. Every change needs a majority of the old and of the new voters that answer the leader. So
+//! automatic changes never cost the cluster its majority.
 //!
 //! A node that stops does not leave (rules: a stop removes nobody; stops that shrink the voters): it keeps its
 //! id, its log and its promises, and comes back. It loses its vote until then only if the remaining nodes can
@@ -15,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::configuration::Configuration;
-use crate::ids::NodeId;
+use crate::ids::{NodeId, Zone};
 use crate::options::Options;
 
 /// Most learners that one change adds.
@@ -36,6 +37,10 @@ pub const MAX_STOP_GRACE: Duration = Duration::from_secs(60);
 /// Within this time after its start a node has been in contact with its leader.
 const STARTING_TIME: Duration = Duration::from_secs(3);
 
+/// Votes move between zones only until this share of `automatic_changes_per_hour` is used, in percent. Otherwise a node that keeps
+/// failing, and is alone in its zone, would use up the changes that replace dead voters.
+const SPREADING_BUDGET_PERCENT: u64 = 75;
+
 /// What the leader has measured of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -50,6 +55,8 @@ pub struct NodeView {
     pub caught_up_for: Option<Duration>,
     /// The node reports a healthy disk and state machine.
     pub healthy: bool,
+    /// The zone that the node reports, if it has reported one to this leader.
+    pub zone: Option<Zone>,
 }
 
 impl NodeView {
@@ -85,11 +92,26 @@ pub struct View<'a> {
     pub contact: Duration,
     /// The limits.
     pub options: &'a Options,
-    /// Automatic changes are allowed: there were not too many in the last hour.
-    pub automation: bool,
+    /// How many automatic changes this leader has made in the last hour.
+    pub automatic_changes: usize,
 }
 
 impl View<'_> {
+    /// Whether fewer automatic changes were made than so many percent of their hourly limit.
+    fn has_used_less_than(&self, percent: u64) -> bool {
+        let limit = u64::from(self.options.automatic_changes_per_hour);
+        self.automatic_changes as u64 * 100 < limit * percent
+            || test_injects_bug!(ChangesWithoutBudget)
+    }
+
+    /// The zone of the node, if the leader knows it.
+    fn zone_of(&self, node: NodeId) -> Option<Zone> {
+        match node == self.leader {
+            true => Some(self.options.zone),
+            false => self.nodes.get(&node)?.zone,
+        }
+    }
+
     /// Whether the node is leaving or stopping.
     fn is_leaving_or_stopping(&self, node: NodeId) -> bool {
         self.leaving.contains(&node) || self.stopping.contains(&node)
@@ -128,17 +150,17 @@ pub struct Plan {
 /// change, and the first one in the list that is allowed and safe wins. A change is safe if a majority of the old voters and one
 /// of the new voters answer the leader. Automatic changes are not allowed when there were too many in the last hour.
 pub fn reconcile(view: &View<'_>) -> Option<Plan> {
-    let plans: [fn(&View<'_>) -> Option<Plan>; 6] = [
+    let plans: [fn(&View<'_>) -> Option<Plan>; 7] = [
         plan_leaves,
         plan_stops,
         plan_replacement,
         plan_removal,
         plan_promotion,
         plan_joins,
+        plan_spreading,
     ];
     let plans = plans.into_iter().filter_map(|plan| plan(view));
-    // `view.automation` is false when the hourly limit of automatic changes is reached.
-    let mut allowed = plans.filter(|plan| view.automation || !plan.automatic);
+    let mut allowed = plans.filter(|plan| !plan.automatic || view.has_used_less_than(100));
     let mut plan = allowed.find(|plan| is_safe(view, plan))?;
     // An old voter that is neither a new voter nor removed becomes a learner.
     plan.learners.extend(&view.configuration.voters);
@@ -480,4 +502,51 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
         plan.learners.remove(&node);
         plan.removed.insert(node);
     }
+}
+
+/// Plans to move votes to learners of other zones, until no zone has two votes more than a zone with a ready learner (rule: votes
+/// follow zones). The leader keeps its vote. `None` if no vote moves.
+///
+/// It waits until all voters answer and have reported their zones. A voter that is away is the matter of the other plans.
+fn plan_spreading(view: &View<'_>) -> Option<Plan> {
+    if !view.has_used_less_than(SPREADING_BUDGET_PERCENT) || test_injects_bug!(ZonesIgnored) {
+        return None;
+    }
+    let old_voters = &view.configuration.voters;
+    let stays = |voter: &NodeId| view.hears(*voter) && !view.is_leaving_or_stopping(*voter);
+    let has_zone = |node: &NodeId| view.zone_of(*node).is_some();
+    if !old_voters.iter().all(|it| stays(it) && has_zone(it)) {
+        return None;
+    }
+    let mut spares: BTreeSet<NodeId> = ready_learners(view).into_iter().filter(has_zone).collect();
+    let mut voters = old_voters.clone();
+    while let Some((voter, spare)) = best_move(view, &voters, &spares) {
+        voters.remove(&voter);
+        spares.remove(&spare);
+        voters.insert(spare);
+    }
+    let moved = voters.difference(old_voters).count();
+    (moved > 0).then(|| Plan {
+        voters,
+        ..unchanged_plan(view, format!("{moved} vote(s) moved to other zones"))
+    })
+}
+
+/// A voter of the zone with the most votes, and a spare of the zone with the fewest. `None` if a vote that moves from the one to the
+/// other would not make the zones more even.
+fn best_move(
+    view: &View<'_>,
+    voters: &BTreeSet<NodeId>,
+    spares: &BTreeSet<NodeId>,
+) -> Option<(NodeId, NodeId)> {
+    let votes_in_zone = |node: &&NodeId| {
+        let is_neighbour = |voter: &&NodeId| view.zone_of(**voter) == view.zone_of(**node);
+        voters.iter().filter(is_neighbour).count()
+    };
+    let spare = spares.iter().min_by_key(votes_in_zone)?;
+    // In a zone, a voter that is not healthy loses its vote first.
+    let is_sick = |node: &NodeId| view.nodes.get(node).is_some_and(|it| !it.healthy);
+    let followers = voters.iter().filter(|voter| **voter != view.leader);
+    let voter = followers.max_by_key(|voter| (votes_in_zone(voter), is_sick(voter)))?;
+    (votes_in_zone(&voter) >= votes_in_zone(&spare) + 2).then_some((*voter, *spare))
 }

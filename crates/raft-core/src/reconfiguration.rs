@@ -509,9 +509,7 @@ impl Raft {
             // `Duration::MAX`, which adds no condition.
             contact: since_first_leave,
             options: &options,
-            // Whether the hourly limit allows another automatic change.
-            automation: changes.automatic.len() < options.automatic_changes_per_hour as usize
-                || test_injects_bug!(ChangesWithoutBudget),
+            automatic_changes: changes.automatic.len(),
         };
         // Stops can delay the change for three reasons: more of them may arrive; the leader itself stops, and transfers
         // leadership first; or a replacement node may still come up.
@@ -757,5 +755,6 @@ fn node_view(peer: &Progress, now: Time, kept_up: Index) -> NodeView {
         answered: peer.answered,
         caught_up_for: caught_up_since.map(|since| now.since(since)),
         healthy: !peer.health.disk_sick && !peer.health.state_machine_sick,
+        zone: peer.health.zone,
     }
 }

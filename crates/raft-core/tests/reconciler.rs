@@ -14,9 +14,12 @@ use raft_core::reconciler::{
     LEARNER_PLACES, MAX_LEARNERS, MAX_STOP_GRACE, NodeView, Plan, View, patience_of_stops,
     reconcile,
 };
-use raft_core::{Configuration, NodeId, Options};
+use raft_core::{Configuration, NodeId, Options, Zone};
 
 const LEADER: u64 = 1;
+
+/// The default of `automatic_changes_per_hour`.
+const BUDGET: usize = 60;
 
 /// All that a decision rests on, owned.
 #[derive(Clone, Debug)]
@@ -28,7 +31,7 @@ struct Scene {
     leaving: BTreeSet<NodeId>,
     stopping: BTreeSet<NodeId>,
     options: Options,
-    automation: bool,
+    automatic_changes: usize,
 }
 
 impl Scene {
@@ -46,7 +49,7 @@ impl Scene {
             stopping: &self.stopping,
             contact: Duration::MAX,
             options: &self.options,
-            automation: self.automation,
+            automatic_changes: self.automatic_changes,
         }
     }
 
@@ -93,6 +96,7 @@ const WELL: NodeView = NodeView {
     answered: true,
     caught_up_for: Some(Duration::from_secs(5)),
     healthy: true,
+    zone: Some(0),
 };
 
 fn silent(seconds: u64) -> NodeView {
@@ -121,7 +125,7 @@ fn scene(voters: impl IntoIterator<Item = u64>, learners: impl IntoIterator<Item
         leaving: BTreeSet::new(),
         stopping: BTreeSet::new(),
         options: Options::default(),
-        automation: true,
+        automatic_changes: 0,
     }
 }
 
@@ -297,7 +301,7 @@ fn who_was_never_heard_is_not_healthy() {
 #[test]
 fn the_budget_binds_automation_only() {
     let mut scene = scene([1, 2, 3], [4]);
-    scene.automation = false;
+    scene.automatic_changes = BUDGET;
     scene.nodes.insert(node(3), silent(60));
     scene.joinable = set([9]);
     assert_eq!(scene.plan(), None);
@@ -312,7 +316,7 @@ fn the_budget_binds_automation_only() {
 fn the_budget_leaves_no_voter_alone() {
     for (voters, learners, after) in [(1, 2..=3, 3), (3, 4..=5, 3)] {
         let mut scene = scene(1..=voters, learners);
-        scene.automation = false;
+        scene.automatic_changes = BUDGET;
         let grown = scene
             .plan()
             .map_or(voters as usize, |plan| plan.voters.len());
@@ -598,6 +602,99 @@ fn a_crowd_is_not_taken_in() {
     assert!(!plan.removed.is_empty() && plan.learners.len() <= MAX_LEARNERS);
 }
 
+/// A healthy cluster with a letter for the zone of each node. The first so many nodes vote.
+fn zoned(zones: &str, voters: u64) -> Scene {
+    let mut scene = scene(1..=voters, voters + 1..=zones.len() as u64);
+    for (number, zone) in (1..).zip(zones.chars().map(Zone::from)) {
+        match scene.nodes.get_mut(&node(number)) {
+            Some(view) => view.zone = Some(zone),
+            None => scene.options.zone = zone,
+        }
+    }
+    scene.options.voters = voters as usize;
+    scene
+}
+
+/// Rule: votes follow zones. Tries every way to put seven nodes into three zones. One change spreads the votes as well as the best
+/// choice of voters would, and no change is made that spreads nothing.
+#[test]
+fn votes_spread_as_evenly_as_the_zones_allow() {
+    const NODES: u32 = 7;
+    for (layout, voters) in (0..3_u32.pow(NODES)).flat_map(|it| [(it, 3), (it, 5)]) {
+        let letter = |place: u32| char::from(b'a' + (layout / 3_u32.pow(place) % 3) as u8);
+        let zones = String::from_iter((0..NODES).map(letter));
+        // The votes of each zone, the most first.
+        let votes = |voters: &BTreeSet<NodeId>| {
+            let zones = Vec::from_iter(voters.iter().map(|it| letter(it.0 as u32 - 1)));
+            let mut votes =
+                ['a', 'b', 'c'].map(|zone| zones.iter().filter(|it| **it == zone).count());
+            votes.sort_unstable_by(|a, b| b.cmp(a));
+            votes
+        };
+        let choices = (0..1_u32 << NODES).filter(|bits| u64::from(bits.count_ones()) == voters);
+        let chosen = |bits: u32| set((1..=NODES.into()).filter(|it| bits >> (it - 1) & 1 == 1));
+        let best = choices.map(|bits| votes(&chosen(bits))).min().unwrap();
+        let mut scene = zoned(&zones, voters);
+        let was_best = votes(&scene.configuration.voters) == best;
+        let plan = scene.plan();
+        assert_eq!(plan.is_none(), was_best, "{zones}: {plan:?}");
+        if let Some(plan) = plan {
+            assert_eq!(votes(&plan.voters), best, "{zones}: {plan:?}");
+            assert!(plan.voters.contains(&node(LEADER)) && plan.removed.is_empty());
+            scene.carry_out(&plan);
+            assert_eq!(scene.plan(), None, "{zones}");
+        }
+    }
+}
+
+/// Rule: votes follow zones.
+#[test]
+fn a_vote_moves_only_between_nodes_that_are_well_and_have_reported_their_zones() {
+    let changes: [fn(&mut NodeView); 3] = [
+        |it| it.zone = None,
+        |it| it.silent_for = Duration::from_secs(2),
+        |it| it.full_for = Duration::from_secs(2),
+    ];
+    assert_eq!(zoned("aabc", 3).plan().unwrap().voters, set([1, 3, 4]));
+    for (change, number) in changes.iter().flat_map(|it| [(it, 2), (it, 3), (it, 4)]) {
+        let mut scene = zoned("aabc", 3);
+        change(scene.nodes.get_mut(&node(number)).unwrap());
+        assert_eq!(scene.plan(), None, "{scene:?}");
+    }
+    let mut scene = zoned("aabc", 3);
+    scene.stopping = set([4]);
+    assert_eq!(scene.plan(), None);
+}
+
+/// Rule: votes follow zones.
+#[test]
+fn a_sick_voter_is_the_first_of_its_zone_to_lose_its_vote() {
+    for (sick, well) in [(2, 3), (3, 2)] {
+        let mut scene = zoned("aaab", 3);
+        scene.nodes.get_mut(&node(sick)).unwrap().healthy = false;
+        assert_eq!(scene.plan().unwrap().voters, set([1, well, 4]));
+    }
+}
+
+/// Rule: votes follow zones. Node 4 is alone in its zone, and fails whenever it has a vote.
+#[test]
+fn a_node_that_keeps_failing_leaves_changes_for_dead_voters() {
+    let mut scene = zoned("aabc", 3);
+    let well = scene.nodes[&node(4)];
+    for _ in 0..BUDGET {
+        let Some(plan) = scene.plan() else { break };
+        scene.carry_out(&plan);
+        scene.automatic_changes += 1;
+        let votes = plan.voters.contains(&node(4));
+        scene
+            .nodes
+            .insert(node(4), if votes { silent(60) } else { well });
+    }
+    assert_eq!(scene.automatic_changes, 46);
+    scene.nodes.insert(node(3), silent(60));
+    assert_eq!(scene.plan().unwrap().voters, set([1, 2, 4]));
+}
+
 fn any_view() -> impl Strategy<Value = NodeView> {
     let silence = prop_oneof![
         4 => 0..1_500_u64,
@@ -607,7 +704,9 @@ fn any_view() -> impl Strategy<Value = NodeView> {
     ];
     let caught_up = prop_oneof![2 => (0..2_000_u64).prop_map(Some), 1 => Just(None)];
     let mostly = prop::bool::weighted(0.9);
-    (silence, caught_up, mostly, mostly).prop_map(|(silent, caught_up, answered, healthy)| {
+    let zone = prop::option::weighted(0.95, 0..3_u32);
+    let all = (silence, caught_up, mostly, mostly, zone);
+    all.prop_map(|(silent, caught_up, answered, healthy, zone)| {
         NodeView {
             silent_for: Duration::from_millis(silent),
             full_for: Duration::ZERO,
@@ -615,6 +714,7 @@ fn any_view() -> impl Strategy<Value = NodeView> {
             // Who keeps up has answered.
             caught_up_for: caught_up.filter(|_| answered).map(Duration::from_millis),
             healthy,
+            zone,
         }
     })
 }
@@ -630,7 +730,7 @@ prop_compose! {
         removed in prop::collection::btree_set(14..20_u64, 0..4),
         voters in prop_oneof![Just(1_usize), Just(3), Just(5), Just(7)],
         min_voters in prop_oneof![Just(1_usize), Just(3), Just(5)],
-        automation in prop::bool::weighted(0.8),
+        automatic_changes in prop_oneof![3 => Just(0), 1 => Just(BUDGET - 1), 1 => Just(BUDGET)],
         leads in 0..12_u64,
     ) -> Scene {
         let count = 2 * pairs + 1;
@@ -645,7 +745,7 @@ prop_compose! {
         scene.leaving = set(leaving);
         scene.stopping = set(stopping);
         scene.configuration.removed = set(removed);
-        scene.automation = automation;
+        scene.automatic_changes = automatic_changes;
         scene.options = Options { voters, min_voters, ..Options::default() };
         scene
     }
@@ -688,7 +788,8 @@ proptest! {
         if plan.automatic || grows {
             prop_assert!(plan.kept.is_empty(), "no leave is decided: {:?}", plan);
             let few = grows && before.voters.len() < scene.options.min_voters;
-            prop_assert!(plan.automatic != few && (scene.automation || few), "not the budget's: {:?}", plan);
+            let has_budget = scene.automatic_changes < BUDGET;
+            prop_assert!(plan.automatic != few && (has_budget || few), "not the budget's: {:?}", plan);
             prop_assert!(plan.voters.contains(&node(scene.leader)), "it does not unseat itself");
             let longest = scene.options.remove_server_timeout;
             let gone = |node: &NodeId| scene.nodes[node].silent_for >= longest;

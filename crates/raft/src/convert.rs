@@ -237,6 +237,7 @@ pub fn to_wire(message: Message, encoded: &mut EncodedEntries) -> pb::PeerMessag
             sync_us: micros(m.health.sync),
             log_full: m.health.log_full,
             clock_ms: m.health.clock_ms,
+            zone: m.health.zone,
             version_min: m.health.versions.lowest,
             version_max: m.health.versions.highest,
             format: m.format,
@@ -356,6 +357,7 @@ pub fn from_wire(message: pb::PeerMessage) -> Result<Message, BadMessage> {
                     highest: m.version_max,
                 },
                 clock_ms: m.clock_ms,
+                zone: m.zone,
             },
             // The newest log format that the peer can read. Older daemons do not send it, so it arrives as 0.
             format: m.format.max(OLDEST_FORMAT),
@@ -619,6 +621,7 @@ mod tests {
                 highest: 5,
             },
             clock_ms: 6,
+            zone: Some(7),
         };
         round_trip(Message::HeartbeatReply(HeartbeatReply {
             term: 4,

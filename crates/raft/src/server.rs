@@ -328,7 +328,11 @@ impl Daemon {
             config.elect_timeout_max.as_millis(),
             began.elapsed().as_millis()
         );
-        shared.report(format!("{} has started.", shared.name_of(id)));
+        let name = shared.name_of(id);
+        shared.report(match shared.config.zone.as_str() {
+            "" => format!("{name} has started."),
+            zone => format!("{name} has started, in the zone {zone}."),
+        });
         let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
         wire::task::spawn(snapshots.clone().clean_up());
         let fetcher = snapshots.clone();
@@ -633,6 +637,7 @@ fn core_options(shared: &DaemonState) -> Options {
         log_cache_bytes: config.log_cache_bytes,
         voters: config.voters,
         min_voters: config.min_voters,
+        zone: crc32c::crc32c(config.zone.as_bytes()),
         dead_server_timeout: config.dead_server_timeout,
         remove_server_timeout: config.remove_server_timeout,
         server_stabilization_time: config.server_stabilization_time,

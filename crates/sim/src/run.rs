@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use raft_core::dates::DATE_TOLERANCE_MS;
-use raft_core::{ClusterId, Configuration, Index, Input, NodeId, Raft, RoleName, Term};
+use raft_core::{ClusterId, Configuration, Index, Input, NodeId, Raft, RoleName, Term, Zone};
 use raft_disk::SimDisk;
 
 use crate::check::{self, CheckError, CheckResult, Checker};
@@ -199,8 +199,11 @@ impl<'a> Run<'a> {
         let mut world = World::new(seed, plan.network.clone());
         let servers = plan.nodes + plan.spares; // Spare nodes may join the cluster later.
         let mut clocks = Rng::new(seed, "clocks");
+        let mut zones = Rng::new(seed, "zone of each node");
         for address in 0..servers {
-            let mut server = Server::new(address, seed, plan.tuning.clone(), plan.durable_machines);
+            let mut tuning = plan.tuning.clone();
+            tuning.options.zone = zones.below(plan.zones) as Zone;
+            let mut server = Server::new(address, seed, tuning, plan.durable_machines);
             server.env.tracing = settings.trace;
             // The clock of each node begins at another time.
             let clock = clocks.between(1_000_000, 1_000_000_000);
@@ -445,8 +448,8 @@ impl<'a> Run<'a> {
     }
 
     /// Says in a sentence why the simulated cluster has not come to rest yet. `None` if it has: there is a
-    /// leader, its whole log is committed, every node runs, is a member and has applied all of it, and no client
-    /// waits.
+    /// leader, its whole log is committed, every node runs, is a member and has applied all of it, the votes are spread
+    /// over the zones, and no client waits.
     fn why_not_converged(&self) -> Option<String> {
         let Some(leader) = self.leader() else {
             return Some("nobody leads".to_owned());
@@ -500,8 +503,27 @@ impl<'a> Run<'a> {
                 ));
             }
         }
+        if !self.are_votes_spread(&configuration) {
+            return Some("votes could move to other zones (rule: votes follow zones)".to_owned());
+        }
         let is_waiting = self.all_clients().any(Client::is_waiting);
         is_waiting.then(|| "a client waits for an answer".to_owned())
+    }
+
+    /// Whether no zone has two votes more than a zone with a running learner. Voters that do not run prevent all moves.
+    fn are_votes_spread(&self, configuration: &Configuration) -> bool {
+        let zones_of = |nodes: &BTreeSet<NodeId>| {
+            let all = self.started().into_iter().map(|it| &self.server(it).env);
+            let meant = all.filter(|it| nodes.contains(&it.id));
+            Vec::from_iter(meant.map(|it| it.tuning.options.zone))
+        };
+        let (voters, learners) = (
+            zones_of(&configuration.voters),
+            zones_of(&configuration.learners),
+        );
+        let votes = |zone: &Zone| voters.iter().filter(|it| *it == zone).count();
+        let most = voters.iter().map(votes).max().unwrap_or(0);
+        voters.len() < configuration.voters.len() || learners.iter().all(|it| most < votes(it) + 2)
     }
 
     // ---- time ----

@@ -48,6 +48,8 @@ pub struct Plan {
     pub nodes: usize,
     /// How many nodes may join later.
     pub spares: usize,
+    /// Over how many zones the nodes are scattered.
+    pub zones: u64,
     /// The usual quality of the network.
     pub network: Network,
     /// The settings of the nodes.
@@ -106,6 +108,7 @@ impl Plan {
         Plan {
             nodes: settings.nodes.unwrap_or(nodes),
             spares: 2, // Nodes that may join later.
+            zones: Rng::new(seed, "zones").either(300, 3, 1),
             network,
             tuning: tuning(&mut rng),
             durable_machines: rng.per_mille(500),

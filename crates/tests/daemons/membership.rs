@@ -44,6 +44,65 @@ fn five_nodes_become_five_voters_and_a_sixth_a_spare() {
     );
 }
 
+/// Rule: votes follow zones. The first three nodes share a rack, and get all votes before the other racks have a node.
+#[test]
+fn the_cluster_survives_the_zone_of_its_first_voters() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_VOTERS", "3");
+    cluster.set("LEEKY_ZONE", "cellar");
+    let mut cluster = cluster.running(3);
+    let others = ["attic", "garage"].map(|zone| {
+        let number = cluster.add();
+        cluster.set_for(number, "LEEKY_ZONE", zone);
+        cluster.start(number);
+        number
+    });
+    cluster.eventually("each zone has a vote", CHANGES, |cluster| {
+        let votes = |number: &usize| {
+            let status = cluster.status(*number).filter(|it| !it.joint)?;
+            let own = status.nodes.iter().find(|it| it.node == status.node)?;
+            (own.standing == "voter").then_some(())
+        };
+        others.iter().try_for_each(votes)
+    });
+    (1..=3).for_each(|number| cluster.kill(number));
+    cluster.eventually("the other zones take a write", CHANGES, |cluster| {
+        cluster.put(others[0], "PUT cellar flooded").ok()
+    });
+}
+
+/// Rule: votes follow zones. Five nodes all vote, wherever they are.
+#[test]
+fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
+    let mut cluster = Cluster::new(5);
+    cluster.set_for(4, "LEEKY_ZONE", "attic");
+    cluster.set_for(5, "LEEKY_ZONE", "garage");
+    let mut cluster = cluster.running(5);
+    let warning = |cluster: &Cluster| {
+        let status = cluster.raft_client(&["status"]).stdout;
+        let status = String::from_utf8_lossy(&status);
+        let mut lines = status.lines().map(str::to_owned);
+        lines.find(|it| it.contains("most of the voters are in one zone"))
+    };
+    let said = cluster.eventually("it warns", SOON, warning);
+    let names = said.split_once("or have none").unwrap().1;
+    let named = cluster
+        .numbers()
+        .filter(|it| names.contains(&cluster.node(*it).name));
+    assert_eq!(Vec::from_iter(named), [1, 2, 3], "{said}");
+    let sixth = cluster.add();
+    cluster.set_for(sixth, "LEEKY_ZONE", "attic");
+    cluster.start(sixth);
+    cluster.eventually("the warning ends", CHANGES, |cluster| {
+        warning(cluster).is_none().then_some(())
+    });
+    assert!(
+        cluster
+            .log(sixth, Process::Raft)
+            .contains("in the zone attic")
+    );
+}
+
 #[test]
 fn who_a_person_takes_out_stays_out_until_it_is_wanted_back() {
     let mut cluster = Cluster::started(5, 5);

@@ -228,7 +228,7 @@ fn the_copies_on_a_disk_that_hangs_are_made_anew() {
 fn each_zone_gets_a_copy() {
     let mut files = Files::new(4);
     // With a line end of Windows, which is no part of the name.
-    files.cluster.set_for(4, "DEFISH_ZONE", "garage\r");
+    files.cluster.set_for(4, "LEEKY_ZONE", "garage\r");
     files.start();
     let here = files.file("here");
     std::fs::write(&here, [7; 5000]).unwrap();

@@ -1,11 +1,11 @@
 //! The reply to `status`: what this node knows of itself and of the cluster. It needs no leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use client_library::Survey;
-use raft_core::{Configuration, FIRST_VERSION, NodeId, RoleName, Version};
+use raft_core::{Configuration, FIRST_VERSION, NodeId, PeerView, RoleName, Version, Zone};
 use serde_json::Value;
 use wire::raft as pb;
 
@@ -23,6 +23,9 @@ const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A person need not hear of a clock that differs by less than this, in milliseconds.
 const CLOCK_OFF_MS: u64 = 60_000;
+
+/// With fewer zones, one of them always has most of the voters. An alarm would never end.
+const ZONES_TO_SURVIVE_ONE: usize = 3;
 
 /// A cluster from before `Insecure` goes on as it is.
 const OPEN_WARNING: &str = "whoever reaches this node over the network may do everything, and nobody has said that this is wanted. \
@@ -43,8 +46,10 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
     alarms.extend(inspection.as_ref().and_then(|it| full_disk(shared, it)));
     alarms.extend(inspection.as_ref().and_then(|it| newer_version(shared, it)));
     alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
-    // Cluster-wide warnings come only from the leader: credentials that expire soon, and an unfinished switch to TLS.
+    // Cluster-wide warnings come only from the leader: votes in one zone, credentials that expire soon, and an unfinished switch to TLS.
     if shared.leads() {
+        let inspection = inspection.as_ref();
+        alarms.extend(inspection.and_then(|it| votes_in_one_zone(shared, configuration, it)));
         alarms.extend(expiry_warnings(&shared.agreement.borrow(), wire::unix_ms()));
         alarms.extend(shared.securing_progress());
     }
@@ -195,6 +200,44 @@ fn newer_version(shared: &DaemonState, inspection: &Inspection) -> Option<String
     })
 }
 
+/// The leader's warning that the loss of one zone would stop the cluster (rule: votes follow zones).
+fn votes_in_one_zone(
+    shared: &DaemonState,
+    configuration: &Configuration,
+    inspection: &Inspection,
+) -> Option<String> {
+    // A new leader does not know the zones of nodes that are away. So they never count, and all leaders say the same.
+    let is_there =
+        |it: &PeerView| inspection.now.since(it.last_contact) < shared.config.dead_server_timeout;
+    let peers = inspection.peers.iter().filter(|(_, peer)| is_there(peer));
+    let reports = peers.map(|(node, peer)| (*node, peer.health));
+    let reports = reports.chain([(shared.id, inspection.health)]);
+    let zones = reports.filter_map(|(node, report)| Some((node, report.zone?)));
+    let crowded = majority_in_one_zone(&configuration.voters, &zones.collect())?;
+    Some(format!(
+        "most of the voters are in one zone, or have none: {}. If they fail together, the cluster stops. Votes move by themselves to \
+         spares of other zones. If this lasts, start or add a node in another zone",
+        shared.names_of(&crowded)
+    ))
+}
+
+/// The voters of one zone, if they are a majority, and there are enough voters and zones to avoid that.
+fn majority_in_one_zone(
+    voters: &BTreeSet<NodeId>,
+    zones: &BTreeMap<NodeId, Zone>,
+) -> Option<BTreeSet<NodeId>> {
+    let all_zones = BTreeSet::from_iter(zones.values());
+    if all_zones.len().min(voters.len()) < ZONES_TO_SURVIVE_ONE {
+        return None;
+    }
+    let voters_in = |zone| {
+        let is_in_zone = |voter: &&NodeId| zones.get(voter) == Some(zone);
+        BTreeSet::from_iter(voters.iter().filter(is_in_zone).copied())
+    };
+    let mut by_zone = all_zones.into_iter().map(voters_in);
+    by_zone.find(|it| it.len() > voters.len() / 2)
+}
+
 /// The leader's warnings about wrong clocks, for `status` (rule: dates). The date that the leader stamps on new entries follows the
 /// clocks of most voters, but never goes back. There is one warning for each voter whose clock is far from that of the majority, and
 /// one if the date of entries is far ahead, because the clocks were set back.
@@ -235,5 +278,28 @@ fn role(role: RoleName) -> &'static str {
         RoleName::PreCandidate => "pre-candidate",
         RoleName::Candidate => "candidate",
         RoleName::Leader => "leader",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_zone_with_most_voters_is_named_only_where_that_can_be_avoided() {
+        // The zone of each node, how many of the first nodes vote, and how many of them are named.
+        for (zones, voters, named) in [
+            ("aaabc", 5, Some(3)),
+            ("aabc", 3, Some(2)),
+            ("aabbc", 5, None),
+            ("aaabb", 5, None),
+            ("aaaaa", 5, None),
+            ("abc", 1, None),
+        ] {
+            let first = |count| BTreeSet::from_iter((0..count).map(NodeId));
+            let of_nodes = (0..).map(NodeId).zip(zones.chars().map(Zone::from));
+            let found = majority_in_one_zone(&first(voters), &of_nodes.collect());
+            assert_eq!(found, named.map(first), "{zones}");
+        }
     }
 }
