@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
-use crate::nearest::nearest;
+use crate::nearest::{edits_between, nearest};
 use crate::problem::{ConfigErrors, Problem};
 use crate::settings::{Config, KEYS, Key};
 use crate::{checks, original, relations};
@@ -168,11 +168,11 @@ impl Reader {
             return;
         }
         let names: Vec<String> = KEYS.iter().map(Key::environment).collect();
-        let near = nearest(variable, names.iter().map(String::as_str));
-        if let Some((name, edits)) = near
-            && edits <= MISSPELT_EDITS_MAX - usize::from(name.len() <= SHORT_VARIABLE_BYTES)
-        {
-            assert!(edits > 0, "a valid name was found before");
+        let is_near = |name: &&str| {
+            let is_short = name.len() <= SHORT_VARIABLE_BYTES;
+            edits_between(variable, name) <= MISSPELT_EDITS_MAX - usize::from(is_short)
+        };
+        if let Some(name) = nearest(variable, names.iter().map(String::as_str).filter(is_near)) {
             let sentence = format!("is unknown; {name} is meant?");
             self.problem("environment", variable, sentence);
         }
@@ -203,7 +203,7 @@ impl Reader {
             self.problem(source, name, sentence);
             return;
         }
-        let near = nearest(name, KEYS.iter().map(|key| key.name)).map_or("", |(near, _)| near);
+        let near = nearest(name, KEYS.iter().map(|key| key.name)).unwrap_or_default();
         let sentence = format!("is unknown; the nearest valid name is {near}");
         self.problem(source, &shortened(name), sentence);
     }

@@ -111,7 +111,7 @@ fn a_short_variable_of_another_program_is_not_misspelt() {
     for variable in ["LEEKY_ROLE", "LEEKY_MODE", "LEEKY_HOME"] {
         load("{}", &[(variable, "x")], &[]).unwrap();
     }
-    for variable in ["LEEKY_ZONES", "LEEKY_NAEM", "LEEKY_VOTE"] {
+    for variable in ["LEEKY_ZONES", "LEEKY_NAEM", "LEEKY_VOTE", "LEEKY_Zone"] {
         let wrong = load("{}", &[(variable, "x")], &[]).unwrap_err();
         assert!(wrong.contains("is meant?"), "{wrong}");
     }
