@@ -320,19 +320,19 @@ impl Daemon {
         say!(
             info,
             "ONLINE",
-            "{} ({id}), boot {boot}, log up to {} [TERM={}], timeout {}-{} ms, opened in {} ms",
+            "{} ({id}), boot {boot}, log up to {} [TERM={}], timeout {}-{} ms, opened in {} ms{}",
             config.name,
             recovered.last.index,
             recovered.hard_state.current_term,
             config.elect_timeout_min.as_millis(),
             config.elect_timeout_max.as_millis(),
-            began.elapsed().as_millis()
+            began.elapsed().as_millis(),
+            match config.zone.as_str() {
+                "" => String::new(),
+                zone => format!(", zone {zone}"),
+            }
         );
-        let name = shared.name_of(id);
-        shared.report(match shared.config.zone.as_str() {
-            "" => format!("{name} has started."),
-            zone => format!("{name} has started, in the zone {zone}."),
-        });
+        shared.report(format!("{} has started.", shared.name_of(id)));
         let snapshots = Snapshots::new(opened.snapshots, shared.clone(), disk.clone());
         wire::task::spawn(snapshots.clone().clean_up());
         let fetcher = snapshots.clone();

@@ -96,11 +96,7 @@ fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
     cluster.eventually("the warning ends", CHANGES, |cluster| {
         warning(cluster).is_none().then_some(())
     });
-    assert!(
-        cluster
-            .log(sixth, Process::Raft)
-            .contains("in the zone attic")
-    );
+    assert!(cluster.log(sixth, Process::Raft).contains(", zone attic"));
 }
 
 #[test]
