@@ -153,7 +153,7 @@ impl Raft {
             log_full: self.log_full,
             versions: self.program.versions,
             clock_ms: self.clock_ms(self.id),
-            zone: Some(self.options.zone),
+            zone: self.options.zone,
         }
     }
 
@@ -321,10 +321,9 @@ impl Raft {
                 && !self.is_leaving_or_stopping(*voter)
             {
                 let report = &peer.health;
-                let is_sick = report.disk_sick || report.state_machine_sick || report.log_full;
                 // Older releases do not report their applied index. It is 0 then, which must not count as lagging.
                 let is_behind = report.applied_index > 0 && self.is_behind(report);
-                let cannot_serve = self.is_away(peer) || is_sick;
+                let cannot_serve = self.is_away(peer) || report.is_sick();
                 // The sort key: `false` comes before `true`.
                 let handicaps = (cannot_serve, report.sync >= SLOW_SYNC, is_behind);
                 successors.push((handicaps, Reverse(peer.match_index), *voter));

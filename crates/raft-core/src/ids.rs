@@ -17,9 +17,11 @@ pub const MAX_INDEX: Index = 1 << 62;
 /// How often the `raft` daemon has started on one data directory, from 1.
 pub type Boot = u64;
 
-/// Nodes that can fail together, such as those of one rack or room, have the same number (rule: votes follow zones). Nodes that were
-/// given no zone share 0.
+/// Nodes that can fail together, such as those of one rack or room, have the same number (rule: votes follow zones).
 pub type Zone = u32;
+
+/// The node was given no zone, runs an older program, or has not reported to this leader yet.
+pub const NO_ZONE: Zone = 0;
 
 /// A node, for as long as its data directory lives: 128 random bits, never configured by hand (rule: removed
 /// for good). Addresses change; this does not.

@@ -156,7 +156,7 @@ pub use dissolving::Ended;
 pub use durable::{HardState, Persisted, Recovered, SnapshotMeta, Write};
 pub use entry::{BadPayload, Command, Entry, Payload};
 pub use formats::{FIRST_VERSION, FORMAT, Format, OLDEST_FORMAT, Version, Versions};
-pub use ids::{Boot, ClusterId, Index, MAX_INDEX, NodeId, Position, Term, Time, Zone};
+pub use ids::{Boot, ClusterId, Index, MAX_INDEX, NO_ZONE, NodeId, Position, Term, Time, Zone};
 pub use io::{Effect, Event, Input, MemberHint, PeerView, Proposal, Refusal, RequestId, RoleName};
 pub use message::{HandOver, Health, Message, Trouble};
 pub use options::Options;

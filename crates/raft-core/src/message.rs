@@ -209,8 +209,15 @@ pub struct Health {
     pub versions: Versions,
     /// What its clock shows, in milliseconds since 1970 (rule: dates). 0: not known, or an older program.
     pub clock_ms: u64,
-    /// Its zone (rule: votes follow zones). `None`: it has not reported yet, or is an older program.
-    pub zone: Option<Zone>,
+    /// Its zone (rule: votes follow zones).
+    pub zone: Zone,
+}
+
+impl Health {
+    /// Whether the node cannot store entries, or cannot apply them.
+    pub(crate) fn is_sick(&self) -> bool {
+        self.disk_sick || self.state_machine_sick || self.log_full
+    }
 }
 
 /// Why a leader cannot serve its clients (rule: fit successor).

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::formats::{FORMAT, Format};
-use crate::ids::Zone;
+use crate::ids::{NO_ZONE, Zone};
 
 /// Limits and times.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -83,7 +83,7 @@ impl Default for Options {
             // Automatic membership changes.
             voters: 5,
             min_voters: 3,
-            zone: 0,
+            zone: NO_ZONE,
             dead_server_timeout: Duration::from_secs(10),
             remove_server_timeout: Duration::from_secs(72 * 3600),
             server_stabilization_time: Duration::from_millis(500),

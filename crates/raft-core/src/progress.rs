@@ -58,6 +58,16 @@ pub(crate) struct Progress {
     /// Since when the peer says that its log is full, lacks entries, and has acknowledged no new one.
     pub(crate) full_since: Option<Time>,
     futile_streams: Option<FutileStreams>,
+    steadiness: Option<Steadiness>,
+}
+
+/// A time in which a peer was well, and has answered and stored each entry within an election timeout (rule: votes follow zones).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Steadiness {
+    since: Time,
+    until: Time,
+    /// The end of the leader's log at `until`. The time grows when the peer has stored that entry.
+    owed: Index,
 }
 
 /// Streams that were opened to a peer, one after the other, and have brought it none of the entries that it lacks.
@@ -135,6 +145,37 @@ impl Progress {
         self.answered = true;
     }
 
+    /// The peer has answered a heartbeat. `last` is the end of the leader's log.
+    pub(crate) fn note_steadiness(
+        &mut self,
+        options: &Options,
+        now: Time,
+        last: Index,
+        is_well: bool,
+    ) {
+        let earlier = self.unbroken_steadiness(options, now);
+        self.steadiness = match earlier {
+            _ if !is_well => None,
+            Some(earlier) if self.match_index < earlier.owed => Some(earlier),
+            _ => Some(Steadiness {
+                since: earlier.map_or(now, |it| it.since),
+                until: now,
+                owed: last,
+            }),
+        };
+    }
+
+    fn unbroken_steadiness(&self, options: &Options, now: Time) -> Option<Steadiness> {
+        let is_recent = |it: &Steadiness| now.since(it.until) < options.elect_timeout_max;
+        self.steadiness.filter(is_recent)
+    }
+
+    /// The length of the peer's present [`Steadiness`].
+    pub(crate) fn steady_for(&self, options: &Options, now: Time) -> Duration {
+        let steadiness = self.unbroken_steadiness(options, now);
+        steadiness.map_or(Duration::ZERO, |it| it.until.since(it.since))
+    }
+
     pub(crate) fn view(&self) -> PeerView {
         PeerView {
             match_index: self.match_index,
@@ -149,6 +190,10 @@ impl Progress {
         change(&mut self.last_progress);
         self.caught_up_since.iter_mut().for_each(&mut *change);
         self.full_since.iter_mut().for_each(&mut *change);
+        if let Some(steadiness) = &mut self.steadiness {
+            change(&mut steadiness.since);
+            change(&mut steadiness.until);
+        }
         if let Some(streams) = &mut self.futile_streams {
             change(&mut streams.first);
             change(&mut streams.latest);

@@ -3,9 +3,9 @@
 //!
 //! Consul's autopilot is the model. A node that joins becomes a learner. A learner that has kept up becomes a
 //! voter, in pairs, so that the number of voters stays odd. A dead voter is replaced by a *spare*, a learner
-//! that could vote, and removed without one only after a very long time. Votes move to spares until they are spread
-//! evenly over the zones. Every change needs a majority of the old and of the new voters that answer the leader. So
-//! automatic changes never cost the cluster its majority.
+//! that could vote, and removed without one only after a very long time. Votes move to spares of other zones, so that
+//! the cluster survives the loss of any zone. Every change needs a majority of the old and of the new voters that answer
+//! the leader. So automatic changes never cost the cluster its majority.
 //!
 //! A node that stops does not leave (rules: a stop removes nobody; stops that shrink the voters): it keeps its
 //! id, its log and its promises, and comes back. It loses its vote until then only if the remaining nodes can
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::configuration::Configuration;
-use crate::ids::{NodeId, Zone};
+use crate::ids::{NO_ZONE, NodeId, Zone};
 use crate::options::Options;
 
 /// Most learners that one change adds.
@@ -55,8 +55,10 @@ pub struct NodeView {
     pub caught_up_for: Option<Duration>,
     /// The node reports a healthy disk and state machine.
     pub healthy: bool,
-    /// The zone that the node reports, if it has reported one to this leader.
-    pub zone: Option<Zone>,
+    /// The zone that the node has reported to this leader.
+    pub zone: Zone,
+    /// For how long the node has been well, and has answered and stored each entry in time. Measured only if it has a zone.
+    pub steady_for: Duration,
 }
 
 impl NodeView {
@@ -97,19 +99,23 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
-    /// Whether fewer automatic changes were made than so many percent of their hourly limit.
-    fn has_used_less_than(&self, percent: u64) -> bool {
-        let limit = u64::from(self.options.automatic_changes_per_hour);
-        self.automatic_changes as u64 * 100 < limit * percent
-            || test_injects_bug!(ChangesWithoutBudget)
+    /// Whether one more automatic change fits into so many percent of their hourly limit.
+    fn has_budget(&self, percent: u64) -> bool {
+        let limit = u64::from(self.options.automatic_changes_per_hour) * percent / 100;
+        (self.automatic_changes as u64) < limit || test_injects_bug!(ChangesWithoutBudget)
     }
 
-    /// The zone of the node, if the leader knows it.
-    fn zone_of(&self, node: NodeId) -> Option<Zone> {
+    fn zone_of(&self, node: NodeId) -> Zone {
         match node == self.leader {
-            true => Some(self.options.zone),
-            false => self.nodes.get(&node)?.zone,
+            true => self.options.zone,
+            false => self.nodes.get(&node).map_or(NO_ZONE, |it| it.zone),
         }
+    }
+
+    /// How many of these voters are in the zone of `node`.
+    fn votes_in_zone_of(&self, node: NodeId, voters: &BTreeSet<NodeId>) -> usize {
+        let is_neighbour = |voter: &&NodeId| self.zone_of(**voter) == self.zone_of(node);
+        voters.iter().filter(is_neighbour).count()
     }
 
     /// Whether the node is leaving or stopping.
@@ -160,7 +166,7 @@ pub fn reconcile(view: &View<'_>) -> Option<Plan> {
         plan_spreading,
     ];
     let plans = plans.into_iter().filter_map(|plan| plan(view));
-    let mut allowed = plans.filter(|plan| !plan.automatic || view.has_used_less_than(100));
+    let mut allowed = plans.filter(|plan| !plan.automatic || view.has_budget(100));
     let mut plan = allowed.find(|plan| is_safe(view, plan))?;
     // An old voter that is neither a new voter nor removed becomes a learner.
     plan.learners.extend(&view.configuration.voters);
@@ -504,21 +510,25 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
     }
 }
 
-/// Plans to move votes to learners of other zones, until no zone has two votes more than a zone with a ready learner (rule: votes
-/// follow zones). The leader keeps its vote. `None` if no vote moves.
+/// Plans to spread the votes evenly over the zones, if the cluster can then survive the loss of any zone (rule: votes follow zones).
+/// The leader keeps its vote. `None` if no vote moves.
 ///
-/// It waits until all voters answer and have reported their zones. A voter that is away is the matter of the other plans.
+/// This plan alone takes votes from nodes that work. So it waits until all voters answer and have a zone, and it asks more of a spare
+/// than the others do: a change whose new voters store nothing is never committed, and stops all writes.
 fn plan_spreading(view: &View<'_>) -> Option<Plan> {
-    if !view.has_used_less_than(SPREADING_BUDGET_PERCENT) || test_injects_bug!(ZonesIgnored) {
-        return None;
-    }
     let old_voters = &view.configuration.voters;
-    let stays = |voter: &NodeId| view.hears(*voter) && !view.is_leaving_or_stopping(*voter);
-    let has_zone = |node: &NodeId| view.zone_of(*node).is_some();
-    if !old_voters.iter().all(|it| stays(it) && has_zone(it)) {
+    let is_known = |voter: &NodeId| view.hears(*voter) && view.zone_of(*voter) != NO_ZONE;
+    if !old_voters.iter().all(is_known)
+        || !view.has_budget(SPREADING_BUDGET_PERCENT)
+        || test_injects_bug!(ZonesIgnored)
+    {
         return None;
     }
-    let mut spares: BTreeSet<NodeId> = ready_learners(view).into_iter().filter(has_zone).collect();
+    let is_steady = |spare: &NodeId| {
+        let is_long = |it: &NodeView| it.steady_for >= view.options.dead_server_timeout;
+        view.nodes.get(spare).is_some_and(is_long) && view.zone_of(*spare) != NO_ZONE
+    };
+    let mut spares = BTreeSet::from_iter(ready_learners(view).into_iter().filter(is_steady));
     let mut voters = old_voters.clone();
     while let Some((voter, spare)) = best_move(view, &voters, &spares) {
         voters.remove(&voter);
@@ -526,7 +536,8 @@ fn plan_spreading(view: &View<'_>) -> Option<Plan> {
         voters.insert(spare);
     }
     let moved = voters.difference(old_voters).count();
-    (moved > 0).then(|| Plan {
+    let is_in_minority = |it: &NodeId| view.votes_in_zone_of(*it, &voters) <= voters.len() / 2;
+    (moved > 0 && voters.iter().all(is_in_minority)).then(|| Plan {
         voters,
         ..unchanged_plan(view, format!("{moved} vote(s) moved to other zones"))
     })
@@ -539,14 +550,11 @@ fn best_move(
     voters: &BTreeSet<NodeId>,
     spares: &BTreeSet<NodeId>,
 ) -> Option<(NodeId, NodeId)> {
-    let votes_in_zone = |node: &&NodeId| {
-        let is_neighbour = |voter: &&NodeId| view.zone_of(**voter) == view.zone_of(**node);
-        voters.iter().filter(is_neighbour).count()
-    };
-    let spare = spares.iter().min_by_key(votes_in_zone)?;
+    let votes = |node: &NodeId| view.votes_in_zone_of(*node, voters);
+    let spare = spares.iter().copied().min_by_key(votes)?;
     // In a zone, a voter that is not healthy loses its vote first.
     let is_sick = |node: &NodeId| view.nodes.get(node).is_some_and(|it| !it.healthy);
-    let followers = voters.iter().filter(|voter| **voter != view.leader);
-    let voter = followers.max_by_key(|voter| (votes_in_zone(voter), is_sick(voter)))?;
-    (votes_in_zone(&voter) >= votes_in_zone(&spare) + 2).then_some((*voter, *spare))
+    let followers = voters.iter().copied().filter(|voter| *voter != view.leader);
+    let voter = followers.max_by_key(|voter| (votes(voter), is_sick(voter)))?;
+    (votes(&voter) >= votes(&spare) + 2).then_some((voter, spare))
 }

@@ -20,6 +20,7 @@ use crate::configuration::{Configuration, MAX_CONFIGURATION_NODES, MAX_REASON_BY
 use crate::entry::Payload;
 use crate::ids::{Boot, Index, NodeId, Position, Time};
 use crate::io::{Effect, Event, Refusal, RequestId};
+use crate::options::Options;
 use crate::progress::Progress;
 use crate::raft::{Raft, Role};
 use crate::reconciler::{
@@ -482,7 +483,8 @@ impl Raft {
         let caught_up_index = self.kept_up_index();
         let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
-        let nodes = nodes.map(|(node, peer)| (*node, node_view(peer, now, caught_up_index)));
+        let nodes =
+            nodes.map(|(node, peer)| (*node, node_view(peer, &options, now, caught_up_index)));
         let nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
         let changes = &mut leading.reconfiguring;
         // Automatic changes are limited per hour, so only those of the last hour count.
@@ -747,7 +749,7 @@ fn has_restarted_since(boots: &BTreeMap<NodeId, Boot>, node: NodeId, boot: Boot)
 
 /// A peer that fell silent cannot reset its `caught_up_since`, so ignore that time once the log has gone on
 /// without the peer.
-fn node_view(peer: &Progress, now: Time, kept_up: Index) -> NodeView {
+fn node_view(peer: &Progress, options: &Options, now: Time, kept_up: Index) -> NodeView {
     let caught_up_since = peer.caught_up_since.filter(|_| peer.match_index >= kept_up);
     NodeView {
         silent_for: now.since(peer.last_contact),
@@ -756,5 +758,6 @@ fn node_view(peer: &Progress, now: Time, kept_up: Index) -> NodeView {
         caught_up_for: caught_up_since.map(|since| now.since(since)),
         healthy: !peer.health.disk_sick && !peer.health.state_machine_sick,
         zone: peer.health.zone,
+        steady_for: peer.steady_for(options, now),
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::dates::at_zero_ms;
 use crate::entry::Entry;
-use crate::ids::{Index, NodeId, Position};
+use crate::ids::{Index, NO_ZONE, NodeId, Position};
 use crate::io::{Effect, Event};
 use crate::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, Heartbeat, HeartbeatReply, Message,
@@ -258,6 +258,7 @@ impl Raft {
     /// format, and counts the reply for the linearizable reads that wait for a round of heartbeats (§6.4).
     pub(crate) fn on_heartbeat_reply(&mut self, from: NodeId, reply: &HeartbeatReply) {
         let (now, last_index) = (self.now, self.last().index);
+        let is_well = !reply.health.is_sick() && !self.is_suspect(from);
         let Role::Leader(leading) = &mut self.role else {
             return;
         };
@@ -266,6 +267,9 @@ impl Raft {
         };
         progress.note_contact(now);
         progress.health = reply.health;
+        if reply.health.zone != NO_ZONE {
+            progress.note_steadiness(&self.options, now, last_index, is_well);
+        }
         let is_full = reply.health.log_full && progress.match_index < last_index;
         progress.full_since = is_full.then(|| progress.full_since.unwrap_or(now));
         progress.format = reply.format;

@@ -14,7 +14,7 @@ use raft_core::reconciler::{
     LEARNER_PLACES, MAX_LEARNERS, MAX_STOP_GRACE, NodeView, Plan, View, patience_of_stops,
     reconcile,
 };
-use raft_core::{Configuration, NodeId, Options, Zone};
+use raft_core::{Configuration, NO_ZONE, NodeId, Options, Zone};
 
 const LEADER: u64 = 1;
 
@@ -96,7 +96,8 @@ const WELL: NodeView = NodeView {
     answered: true,
     caught_up_for: Some(Duration::from_secs(5)),
     healthy: true,
-    zone: Some(0),
+    zone: NO_ZONE,
+    steady_for: Duration::from_secs(10),
 };
 
 fn silent(seconds: u64) -> NodeView {
@@ -607,7 +608,7 @@ fn zoned(zones: &str, voters: u64) -> Scene {
     let mut scene = scene(1..=voters, voters + 1..=zones.len() as u64);
     for (number, zone) in (1..).zip(zones.chars().map(Zone::from)) {
         match scene.nodes.get_mut(&node(number)) {
-            Some(view) => view.zone = Some(zone),
+            Some(view) => view.zone = zone,
             None => scene.options.zone = zone,
         }
     }
@@ -615,8 +616,8 @@ fn zoned(zones: &str, voters: u64) -> Scene {
     scene
 }
 
-/// Rule: votes follow zones. Tries every way to put seven nodes into three zones. One change spreads the votes as well as the best
-/// choice of voters would, and no change is made that spreads nothing.
+/// Rule: votes follow zones. Tries every way to put seven nodes into three zones. If the best choice of voters survives the loss of
+/// any zone, one change spreads the votes as well as that choice. Otherwise nothing changes.
 #[test]
 fn votes_spread_as_evenly_as_the_zones_allow() {
     const NODES: u32 = 7;
@@ -636,8 +637,8 @@ fn votes_spread_as_evenly_as_the_zones_allow() {
         let best = choices.map(|bits| votes(&chosen(bits))).min().unwrap();
         let mut scene = zoned(&zones, voters);
         let was_best = votes(&scene.configuration.voters) == best;
-        let plan = scene.plan();
-        assert_eq!(plan.is_none(), was_best, "{zones}: {plan:?}");
+        let (plan, is_in_vain) = (scene.plan(), best[0] as u64 > voters / 2);
+        assert_eq!(plan.is_none(), was_best || is_in_vain, "{zones}: {plan:?}");
         if let Some(plan) = plan {
             assert_eq!(votes(&plan.voters), best, "{zones}: {plan:?}");
             assert!(plan.voters.contains(&node(LEADER)) && plan.removed.is_empty());
@@ -649,9 +650,9 @@ fn votes_spread_as_evenly_as_the_zones_allow() {
 
 /// Rule: votes follow zones.
 #[test]
-fn a_vote_moves_only_between_nodes_that_are_well_and_have_reported_their_zones() {
+fn a_vote_moves_only_between_nodes_that_answer_and_have_zones() {
     let changes: [fn(&mut NodeView); 3] = [
-        |it| it.zone = None,
+        |it| it.zone = NO_ZONE,
         |it| it.silent_for = Duration::from_secs(2),
         |it| it.full_for = Duration::from_secs(2),
     ];
@@ -670,9 +671,9 @@ fn a_vote_moves_only_between_nodes_that_are_well_and_have_reported_their_zones()
 #[test]
 fn a_sick_voter_is_the_first_of_its_zone_to_lose_its_vote() {
     for (sick, well) in [(2, 3), (3, 2)] {
-        let mut scene = zoned("aaab", 3);
+        let mut scene = zoned("aaabbc", 5);
         scene.nodes.get_mut(&node(sick)).unwrap().healthy = false;
-        assert_eq!(scene.plan().unwrap().voters, set([1, well, 4]));
+        assert_eq!(scene.plan().unwrap().voters, set([1, well, 4, 5, 6]));
     }
 }
 
@@ -693,6 +694,9 @@ fn a_node_that_keeps_failing_leaves_changes_for_dead_voters() {
     assert_eq!(scene.automatic_changes, 46);
     scene.nodes.insert(node(3), silent(60));
     assert_eq!(scene.plan().unwrap().voters, set([1, 2, 4]));
+    let mut scene = zoned("aabc", 3);
+    scene.options.automatic_changes_per_hour = 1;
+    assert_eq!(scene.plan(), None, "the only change is for a dead voter");
 }
 
 fn any_view() -> impl Strategy<Value = NodeView> {
@@ -704,7 +708,7 @@ fn any_view() -> impl Strategy<Value = NodeView> {
     ];
     let caught_up = prop_oneof![2 => (0..2_000_u64).prop_map(Some), 1 => Just(None)];
     let mostly = prop::bool::weighted(0.9);
-    let zone = prop::option::weighted(0.95, 0..3_u32);
+    let zone = prop_oneof![1 => Just(NO_ZONE), 20 => 1..5_u32];
     let all = (silence, caught_up, mostly, mostly, zone);
     all.prop_map(|(silent, caught_up, answered, healthy, zone)| {
         NodeView {
@@ -715,6 +719,7 @@ fn any_view() -> impl Strategy<Value = NodeView> {
             caught_up_for: caught_up.filter(|_| answered).map(Duration::from_millis),
             healthy,
             zone,
+            ..WELL
         }
     })
 }
@@ -746,7 +751,7 @@ prop_compose! {
         scene.stopping = set(stopping);
         scene.configuration.removed = set(removed);
         scene.automatic_changes = automatic_changes;
-        scene.options = Options { voters, min_voters, ..Options::default() };
+        scene.options = Options { voters, min_voters, zone: 1, ..Options::default() };
         scene
     }
 }

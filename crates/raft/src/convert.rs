@@ -621,7 +621,7 @@ mod tests {
                 highest: 5,
             },
             clock_ms: 6,
-            zone: Some(7),
+            zone: 7,
         };
         round_trip(Message::HeartbeatReply(HeartbeatReply {
             term: 4,

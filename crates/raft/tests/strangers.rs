@@ -112,7 +112,7 @@ fn body() -> impl Strategy<Value = Body> {
                 sync_us: round,
                 log_full: one,
                 clock_ms: index,
-                zone: Some(index as u32),
+                zone: index as u32,
                 format: 2,
                 version_min: 1,
                 version_max: 2,

@@ -202,7 +202,9 @@ impl<'a> Run<'a> {
         let mut zones = Rng::new(seed, "zone of each node");
         for address in 0..servers {
             let mut tuning = plan.tuning.clone();
-            tuning.options.zone = zones.below(plan.zones) as Zone;
+            if plan.has_zones {
+                tuning.options.zone = 1 + zones.below(3) as Zone;
+            }
             let mut server = Server::new(address, seed, tuning, plan.durable_machines);
             server.env.tracing = settings.trace;
             // The clock of each node begins at another time.
@@ -503,27 +505,31 @@ impl<'a> Run<'a> {
                 ));
             }
         }
-        if !self.are_votes_spread(&configuration) {
+        if self.should_votes_move(&configuration) {
             return Some("votes could move to other zones (rule: votes follow zones)".to_owned());
         }
         let is_waiting = self.all_clients().any(Client::is_waiting);
         is_waiting.then(|| "a client waits for an answer".to_owned())
     }
 
-    /// Whether no zone has two votes more than a zone with a running learner. Voters that do not run prevent all moves.
-    fn are_votes_spread(&self, configuration: &Configuration) -> bool {
-        let zones_of = |nodes: &BTreeSet<NodeId>| {
+    /// Whether one zone has most of the votes, although the running members could vote so that none has. Voters that do not run
+    /// prevent all moves.
+    fn should_votes_move(&self, configuration: &Configuration) -> bool {
+        let count_by_zone = |nodes: &BTreeSet<NodeId>| {
+            let mut counts = BTreeMap::<Zone, usize>::new();
             let all = self.started().into_iter().map(|it| &self.server(it).env);
-            let meant = all.filter(|it| nodes.contains(&it.id));
-            Vec::from_iter(meant.map(|it| it.tuning.options.zone))
+            for env in all.filter(|it| nodes.contains(&it.id)) {
+                *counts.entry(env.tuning.options.zone).or_default() += 1;
+            }
+            Vec::from_iter(counts.into_values())
         };
-        let (voters, learners) = (
-            zones_of(&configuration.voters),
-            zones_of(&configuration.learners),
-        );
-        let votes = |zone: &Zone| voters.iter().filter(|it| *it == zone).count();
-        let most = voters.iter().map(votes).max().unwrap_or(0);
-        voters.len() < configuration.voters.len() || learners.iter().all(|it| most < votes(it) + 2)
+        let (voters, minority) = (configuration.voters.len(), configuration.voters.len() / 2);
+        let votes = count_by_zone(&configuration.voters);
+        let members = count_by_zone(&configuration.members());
+        let places: usize = members.iter().map(|it| minority.min(*it)).sum();
+        votes.iter().sum::<usize>() == voters
+            && votes.iter().any(|it| *it > minority)
+            && places >= voters
     }
 
     // ---- time ----

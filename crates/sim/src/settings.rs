@@ -48,8 +48,8 @@ pub struct Plan {
     pub nodes: usize,
     /// How many nodes may join later.
     pub spares: usize,
-    /// Over how many zones the nodes are scattered.
-    pub zones: u64,
+    /// Whether each node is in one of three zones.
+    pub has_zones: bool,
     /// The usual quality of the network.
     pub network: Network,
     /// The settings of the nodes.
@@ -108,7 +108,7 @@ impl Plan {
         Plan {
             nodes: settings.nodes.unwrap_or(nodes),
             spares: 2, // Nodes that may join later.
-            zones: Rng::new(seed, "zones").either(300, 3, 1),
+            has_zones: Rng::new(seed, "zones").per_mille(400),
             network,
             tuning: tuning(&mut rng),
             durable_machines: rng.per_mille(500),

@@ -44,12 +44,21 @@ fn five_nodes_become_five_voters_and_a_sixth_a_spare() {
     );
 }
 
+fn await_vote(cluster: &Cluster, number: usize) {
+    cluster.eventually("it has a vote", CHANGES, |cluster| {
+        let status = cluster.status(number).filter(|it| !it.joint)?;
+        let own = status.nodes.iter().find(|it| it.node == status.node)?;
+        (own.standing == "voter").then_some(())
+    });
+}
+
 /// Rule: votes follow zones. The first three nodes share a rack, and get all votes before the other racks have a node.
 #[test]
 fn the_cluster_survives_the_zone_of_its_first_voters() {
     let mut cluster = Cluster::new(3);
     cluster.set("LEEKY_VOTERS", "3");
     cluster.set("LEEKY_ZONE", "cellar");
+    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "4000");
     let mut cluster = cluster.running(3);
     let others = ["attic", "garage"].map(|zone| {
         let number = cluster.add();
@@ -57,14 +66,9 @@ fn the_cluster_survives_the_zone_of_its_first_voters() {
         cluster.start(number);
         number
     });
-    cluster.eventually("each zone has a vote", CHANGES, |cluster| {
-        let votes = |number: &usize| {
-            let status = cluster.status(*number).filter(|it| !it.joint)?;
-            let own = status.nodes.iter().find(|it| it.node == status.node)?;
-            (own.standing == "voter").then_some(())
-        };
-        others.iter().try_for_each(votes)
-    });
+    for number in others {
+        await_vote(&cluster, number);
+    }
     (1..=3).for_each(|number| cluster.kill(number));
     cluster.eventually("the other zones take a write", CHANGES, |cluster| {
         cluster.put(others[0], "PUT cellar flooded").ok()
@@ -75,6 +79,8 @@ fn the_cluster_survives_the_zone_of_its_first_voters() {
 #[test]
 fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
     let mut cluster = Cluster::new(5);
+    cluster.set("LEEKY_ZONE", "cellar");
+    cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "4000");
     cluster.set_for(4, "LEEKY_ZONE", "attic");
     cluster.set_for(5, "LEEKY_ZONE", "garage");
     let mut cluster = cluster.running(5);
@@ -82,10 +88,10 @@ fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
         let status = cluster.raft_client(&["status"]).stdout;
         let status = String::from_utf8_lossy(&status);
         let mut lines = status.lines().map(str::to_owned);
-        lines.find(|it| it.contains("most of the voters are in one zone"))
+        lines.find(|it| it.contains("most of the voters are in the same zone"))
     };
     let said = cluster.eventually("it warns", SOON, warning);
-    let names = said.split_once("or have none").unwrap().1;
+    let names = said.split_once("or have no Zone").unwrap().1;
     let named = cluster
         .numbers()
         .filter(|it| names.contains(&cluster.node(*it).name));
@@ -93,7 +99,8 @@ fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
     let sixth = cluster.add();
     cluster.set_for(sixth, "LEEKY_ZONE", "attic");
     cluster.start(sixth);
-    cluster.eventually("the warning ends", CHANGES, |cluster| {
+    await_vote(&cluster, sixth);
+    cluster.eventually("the warning ends", SOON, |cluster| {
         warning(cluster).is_none().then_some(())
     });
     assert!(cluster.log(sixth, Process::Raft).contains(", zone attic"));

@@ -189,7 +189,7 @@ fn message(dice: &mut Dice, one: &One) -> Message {
                 log_full: dice.chance(20),
                 versions: versions(dice),
                 clock_ms: number(dice),
-                zone: dice.chance(80).then(|| dice.below(3) as u32),
+                zone: dice.below(4) as u32,
             },
             format: number(dice) as u32,
         }),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use client_library::Survey;
-use raft_core::{Configuration, FIRST_VERSION, NodeId, PeerView, RoleName, Version, Zone};
+use raft_core::{Configuration, FIRST_VERSION, NO_ZONE, NodeId, PeerView, RoleName, Version, Zone};
 use serde_json::Value;
 use wire::raft as pb;
 
@@ -212,11 +212,12 @@ fn votes_in_one_zone(
     let peers = inspection.peers.iter().filter(|(_, peer)| is_there(peer));
     let reports = peers.map(|(node, peer)| (*node, peer.health));
     let reports = reports.chain([(shared.id, inspection.health)]);
-    let zones = reports.filter_map(|(node, report)| Some((node, report.zone?)));
+    let zones = reports.map(|(node, report)| (node, report.zone));
     let crowded = majority_in_one_zone(&configuration.voters, &zones.collect())?;
     Some(format!(
-        "most of the voters are in one zone, or have none: {}. If they fail together, the cluster stops. Votes move by themselves to \
-         spares of other zones. If this lasts, start or add a node in another zone",
+        "most of the voters are in the same zone, or have no Zone: {}. If they fail together, the cluster stops. Votes move by \
+         themselves to spares of other zones. If this lasts for a minute, give each node a Zone, or add a node to another zone: see \
+         \"Zones\" in scripts/README.md",
         shared.names_of(&crowded)
     ))
 }
@@ -227,7 +228,8 @@ fn majority_in_one_zone(
     zones: &BTreeMap<NodeId, Zone>,
 ) -> Option<BTreeSet<NodeId>> {
     let all_zones = BTreeSet::from_iter(zones.values());
-    if all_zones.len().min(voters.len()) < ZONES_TO_SURVIVE_ONE {
+    let named_zones = all_zones.iter().filter(|it| ***it != NO_ZONE).count();
+    if named_zones.min(voters.len()) < ZONES_TO_SURVIVE_ONE {
         return None;
     }
     let voters_in = |zone| {
@@ -287,13 +289,15 @@ mod tests {
 
     #[test]
     fn a_zone_with_most_voters_is_named_only_where_that_can_be_avoided() {
-        // The zone of each node, how many of the first nodes vote, and how many of them are named.
+        // The zone of each node (\0: none), how many of the first nodes vote, and how many of them are named.
         for (zones, voters, named) in [
             ("aaabc", 5, Some(3)),
             ("aabc", 3, Some(2)),
             ("aabbc", 5, None),
             ("aaabb", 5, None),
             ("aaaaa", 5, None),
+            ("\0\0\0ab", 5, None),
+            ("\0\0\0abc", 5, Some(3)),
             ("abc", 1, None),
         ] {
             let first = |count| BTreeSet::from_iter((0..count).map(NodeId));

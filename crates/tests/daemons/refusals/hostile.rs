@@ -198,7 +198,7 @@ fn others(term: u64) -> Vec<Body> {
             sync_us: u64::MAX,
             log_full: true,
             clock_ms: u64::MAX,
-            zone: Some(u32::MAX),
+            zone: u32::MAX,
             version_min: 0,
             version_max: u32::MAX,
             format: u32::MAX,

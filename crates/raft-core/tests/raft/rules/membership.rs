@@ -755,6 +755,74 @@ fn automatic_changes_have_a_budget() {
     assert_eq!(one.raft.configuration().1.learners, voters(&[4, 5]));
 }
 
+/// Rule: votes follow zones. The three voters share a zone, and each spare has one of its own. If both spares got a vote and stored
+/// nothing, no entry would ever be committed again.
+#[test]
+fn votes_move_only_to_spares_that_have_long_been_steady() {
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Spares {
+        Well,
+        /// Their acknowledgements are always some entries behind.
+        Distant,
+        /// Nothing is written, so they lack no entry.
+        Full,
+        /// They answer heartbeats, and get no entries.
+        Blocked,
+        /// They are away for two of each eight seconds.
+        Flapping,
+        /// Their disks may have lost entries.
+        Suspect,
+    }
+    use Spares::*;
+    for spares in [Well, Distant, Full, Blocked, Flapping, Suspect] {
+        let members = Configuration {
+            learners: voters(&[4, 5]),
+            ..configuration(&[1, 2, 3])
+        };
+        let options = Options {
+            voters: 3,
+            zone: 1,
+            ..Options::default()
+        };
+        let mut one = One::with(1, members, &[1], options);
+        one.elect();
+        one.all_ack();
+        let (term, begun) = (one.raft.term(), one.now);
+        if spares == Suspect {
+            for spare in [4, 5] {
+                one.settle(hello(spare, 1, term, 0, false));
+            }
+        }
+        let moved_after = (0..120).find_map(|round| {
+            let earlier = one.raft.last().index;
+            one.wait(milliseconds(250));
+            if ![Full, Suspect].contains(&spares) {
+                one.put("x");
+            }
+            for (peer, zone) in [(2, 1), (3, 1), (4, 2), (5, 3)] {
+                let is = |kind| peer > 3 && spares == kind;
+                if is(Flapping) && round % 32 >= 24 {
+                    continue;
+                }
+                if !is(Blocked) {
+                    let last = one.raft.last().index;
+                    one.hear(peer, ack(term, if is(Distant) { earlier } else { last }));
+                }
+                let health = Health {
+                    zone,
+                    log_full: is(Full),
+                    ..Health::default()
+                };
+                one.hear(peer, health_reply(term, health));
+            }
+            let has_moved = one.raft.configuration().1.voters != voters(&[1, 2, 3]);
+            has_moved.then(|| (one.now - begun).as_secs())
+        });
+        let expected = [Well, Distant].contains(&spares).then_some(10);
+        assert_eq!(moved_after, expected, "{spares:?}");
+    }
+}
+
 /// Node `by` refuses this one, and names nobody who votes. Returns for whose words this node gives up its id.
 fn refuse(one: &mut One, by: u64) -> Option<Vec<NodeId>> {
     refuse_and_name(one, by, Some(&[]))
