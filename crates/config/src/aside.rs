@@ -92,7 +92,7 @@ fn move_contents(
 }
 
 /// Whether a folder of that name was moved aside for `program`.
-fn is_aside(name: &str, program: &str) -> bool {
+pub(crate) fn is_aside(name: &str, program: &str) -> bool {
     // `raft` uses the first form, and the other programs the second.
     let rest = name.strip_prefix(program);
     rest.is_some_and(|rest| rest.starts_with("-retired-") || rest.starts_with(".retired-"))

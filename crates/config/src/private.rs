@@ -1,56 +1,110 @@
 //! Keeps the files of a node from the other users of its machine.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use rustix::fs::Mode;
 
+use crate::aside::is_aside;
+
+/// What the programs of a node keep at the top of the data directory. A name that is missing here costs only a warning, and only if others
+/// may read that directory.
+const NAMES_OF_NODE: [&str; 12] = [
+    "member",
+    "raft",
+    "state-machine",
+    "state-machine-run",
+    "state-on-its-way",
+    "files",
+    "secure",
+    "secured",
+    "restore.snapshot",
+    "retired",
+    "taken-out",
+    "deviation.txt",
+];
+
 /// What this process creates from now on belongs to its user alone: folders with mode 0700, and files with 0600.
 pub fn create_only_private_files() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// As [`create_only_private_files`]. All others also lose their permissions for the data directory and everything in it: an
-/// earlier version let them read it.
+/// As [`create_only_private_files`]. All others also lose their permissions for what a node keeps in the data directory: an earlier
+/// version let them read it. They lose those for the directory itself only if it holds nothing else, because it may be `/var/lib`, or a
+/// person's home.
 ///
 /// # Errors
-/// Some file or folder belongs to another user. The others were changed. Whatever else is wrong, such as a read-only file
-/// system, is no error here: the process finds that out when it writes, and says so once.
+/// Some file or folder belongs to another user, or the directory stays open because it holds other files. All else was changed. Whatever
+/// else is wrong, such as a read-only file system, is no error here: the process finds that out when it writes, and says so once.
 pub fn keep_private(data_dir: &Path) -> io::Result<()> {
     create_only_private_files();
-    // With a slash at its end, a link to a folder is followed, and a file or a device such as `/dev/null` is not found.
-    make_private(&data_dir.join("")).or_else(|error| match error.kind() {
+    close_data_dir(data_dir).or_else(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Err(error),
         _ => Ok(()),
     })
 }
 
-/// Takes all permissions from group and others, for `path` and everything below it. After an error for one file, it
-/// goes on with the rest, and returns an error at the end. Symbolic links are left alone. A file that does not exist,
-/// or has vanished meanwhile, needs no change.
-fn make_private(path: &Path) -> io::Result<()> {
+fn close_data_dir(data_dir: &Path) -> io::Result<()> {
+    let (mut result, mut foreign) = (Ok(()), None);
+    for entry in fs::read_dir(data_dir)? {
+        let entry = entry?;
+        match entry.file_name().to_string_lossy().as_ref() {
+            // That of a mount point belongs to root.
+            "lost+found" => {}
+            name if belongs_to_node(name) => result = close_tree(&entry.path()).and(result),
+            name => foreign = Some(name.to_owned()),
+        }
+    }
+    let metadata = fs::metadata(data_dir)?;
+    match foreign {
+        _ if !is_open(&metadata) => result,
+        None => close(data_dir, &metadata).and(result),
+        Some(name) => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            format!(
+                "it also holds {name:?}, so its permissions stay. Run `chmod go=` on it if only this node uses it"
+            ),
+        )),
+    }
+}
+
+fn belongs_to_node(name: &str) -> bool {
+    // Such as `raft-retired-1`.
+    let is_put_aside = |program: &&str| is_aside(name, program);
+    NAMES_OF_NODE.contains(&name) || NAMES_OF_NODE.iter().any(is_put_aside)
+}
+
+/// Takes all permissions from group and others, for `path` and everything below it. A folder is changed last, and one that is private
+/// already is not entered: it hides its files, and may have millions. After an error for one file, it goes on with the rest, and returns
+/// an error at the end. Symbolic links are left alone. A file that has vanished meanwhile needs no change.
+fn close_tree(path: &Path) -> io::Result<()> {
     let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         metadata => metadata?,
     };
-    // The `lost+found` of a mount point belongs to root.
-    if metadata.is_symlink() || path.ends_with("lost+found") {
+    if metadata.is_symlink() || path.ends_with("lost+found") || !is_open(&metadata) {
         return Ok(());
     }
-    let mode = metadata.permissions().mode();
-    // 0o077 are the bits of group and others, and 0o700 those of the owner.
-    let mut result = match mode & 0o077 {
-        0 => Ok(()),
-        _ => fs::set_permissions(path, Permissions::from_mode(mode & 0o700)),
-    };
+    let mut result = Ok(());
     if metadata.is_dir() {
         for entry in fs::read_dir(path)? {
-            result = make_private(&entry?.path()).and(result);
+            result = close_tree(&entry?.path()).and(result);
         }
     }
-    result
+    close(path, &metadata).and(result)
+}
+
+/// Whether the group or others have any permission.
+fn is_open(metadata: &Metadata) -> bool {
+    metadata.permissions().mode() & 0o077 != 0
+}
+
+/// Leaves only the permissions of the owner.
+fn close(path: &Path, metadata: &Metadata) -> io::Result<()> {
+    let mode = metadata.permissions().mode() & 0o700;
+    fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 #[cfg(test)]
@@ -58,50 +112,70 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    /// Makes these files in `top`, and lets everybody read them and their folders.
+    fn write_for_all(top: &Path, files: &[&str]) {
+        for file in files {
+            let path = top.join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, b"secret").unwrap();
+            for path in path.ancestors().take_while(|it| it.starts_with(top)) {
+                fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+            }
+        }
+    }
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
     #[test]
     fn nobody_else_may_read_what_an_earlier_version_has_written() {
         let directory = tempfile::tempdir().unwrap();
-        let data = directory.path().join("data");
-        let (folder, file) = (data.join("raft"), data.join("raft/log"));
-        fs::create_dir_all(&folder).unwrap();
-        fs::write(&file, b"secret").unwrap();
-        for path in [&data, &folder] {
-            fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+        let data = directory.path();
+        write_for_all(data, &["raft/log", "member.retired-1/identity"]);
+        keep_private(data).unwrap();
+        for name in ["", "raft", "raft/log", "member.retired-1/identity"] {
+            assert_eq!(mode(&data.join(name)), 0o700, "{name}");
         }
-        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
-        make_private(&data).unwrap();
-        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
-        assert_eq!(
-            [mode(&data), mode(&folder), mode(&file)],
-            [0o700, 0o700, 0o600]
-        );
-        make_private(&data.join("missing")).unwrap();
+        keep_private(&data.join("missing")).unwrap();
+    }
+
+    #[test]
+    fn other_files_in_the_data_directory_keep_their_permissions() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write_for_all(data, &["raft/log", "www/index.html"]);
+        let warning = keep_private(data).unwrap_err().to_string();
+        assert!(warning.contains("\"www\""), "{warning}");
+        let modes = ["", "www", "www/index.html", "raft"].map(|it| mode(&data.join(it)));
+        assert_eq!(modes, [0o755, 0o755, 0o755, 0o700]);
+        // They may be those of the node's own program.
+        fs::set_permissions(data, Permissions::from_mode(0o700)).unwrap();
+        keep_private(data).unwrap();
     }
 
     #[test]
     fn the_data_directory_may_be_a_link_but_not_a_file() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, link) = (directory.path().join("file"), directory.path().join("link"));
-        fs::write(&file, b"secret").unwrap();
-        fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
-        std::os::unix::fs::symlink(".", &link).unwrap();
+        let (file, link) = (
+            directory.path().join("data/retired"),
+            directory.path().join("link"),
+        );
+        write_for_all(directory.path(), &["data/retired"]);
+        std::os::unix::fs::symlink("data", &link).unwrap();
         let modes = [&file, &link].map(|data_dir| {
             keep_private(data_dir).unwrap();
-            fs::metadata(&file).unwrap().permissions().mode() & 0o777
+            [mode(&file), mode(&link)]
         });
-        assert_eq!(modes, [0o644, 0o600]);
+        assert_eq!(modes, [[0o755; 2], [0o700; 2]]);
     }
 
     #[test]
     fn the_folder_that_the_file_system_keeps_for_itself_is_left_alone() {
         let data = tempfile::tempdir().unwrap();
-        let folder = data.path().join("lost+found");
-        fs::create_dir(&folder).unwrap();
-        fs::set_permissions(&folder, Permissions::from_mode(0o750)).unwrap();
-        make_private(data.path()).unwrap();
-        assert_eq!(
-            fs::metadata(folder).unwrap().permissions().mode() & 0o777,
-            0o750
-        );
+        write_for_all(data.path(), &["lost+found/1", "files/lost+found/1"]);
+        keep_private(data.path()).unwrap();
+        let modes = ["", "lost+found", "files/lost+found"].map(|it| mode(&data.path().join(it)));
+        assert_eq!(modes, [0o700, 0o755, 0o755]);
     }
 }
