@@ -23,6 +23,9 @@ pub fn exec(config: &Config) -> String {
         .env("LEEKY_STATE_MACHINE_PORT", port)
         .env("LEEKY_STATE_MACHINE_SOCKET", socket)
         .env("LEEKY_DATA_DIR", &config.data_dir)
+        // If the program is `state-machine` itself, or starts it, that one serves the key-value store. Otherwise it would start itself
+        // without end.
+        .env("LEEKY_STATE_MACHINE_COMMAND", "[]")
         .exec();
     let error = state_machine_sdk::explain_start(program.as_ref(), error);
     format!("cannot start {program:?}, which StateMachineCommand names: {error}")

@@ -450,6 +450,18 @@ async fn replaced_by_snapshot(script: &str) -> Running {
 }
 
 #[tokio::test]
+async fn the_store_as_its_own_command_is_the_store() {
+    let address = own_address();
+    let folder = tempfile::tempdir().unwrap();
+    let mut command = Command::new(store());
+    command.env("LEEKY_STATE_MACHINE_COMMAND", format!("[{:?}]", store()));
+    command.args(["--set", &format!("BindIp={}", address.ip())]);
+    command.args(["--set", &format!("DataDir={}", folder.path().display())]);
+    let (_process, mut client) = start_command(command, address).await;
+    assert_eq!(handshake(&mut client, 1).await.name, "key-value");
+}
+
+#[tokio::test]
 async fn the_command_of_the_configuration_takes_the_place_of_the_store() {
     let address = own_address();
     let folder = tempfile::tempdir().unwrap();
