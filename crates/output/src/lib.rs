@@ -146,6 +146,9 @@ impl Level {
 fn filter(level: &str) -> Result<Targets, String> {
     let filter: Result<Targets, _> = level.parse();
     let filter = filter.map_err(|error| format!("{level:?} is no log level: {error}"))?;
+    // Without a level for all others, `raft=debug` would switch off even their errors.
+    let level_of_others = filter.default_level().unwrap_or(LevelFilter::INFO);
+    let filter = filter.with_default(level_of_others);
     Ok(filter.with_target(MISSING, LevelFilter::WARN))
 }
 
@@ -240,5 +243,22 @@ pub fn each_line(program: &mut dyn Read, each: &dyn Fn(&[u8])) {
         each(&line);
         line.clear();
         program.set_limit(PASSED_LINE_BYTES_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_level_for_one_module_leaves_the_others_at_info() {
+        let logs_others = |level| {
+            filter(level)
+                .unwrap()
+                .would_enable("member", &tracing::Level::INFO)
+        };
+        let levels = ["raft=debug", "warn,raft=debug", "off"];
+        assert_eq!(levels.map(logs_others), [true, false, false]);
     }
 }
