@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use crate::problem::{ConfigErrors, Problem};
 use crate::settings::Config;
@@ -15,6 +16,8 @@ use crate::settings::Config;
 pub struct Arguments {
     /// The configuration file, JSON; without one, the defaults hold
     #[arg(long, value_name = "FILE", env = "CONFIG")]
+    // The usual parser of paths refuses an empty one.
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub config: Option<PathBuf>,
 
     /// Sets one key, over environment and file; may be repeated

@@ -85,8 +85,9 @@ pub(crate) fn advertise_ip(value: &Option<IpAddr>) -> Result<(), String> {
 
 pub(crate) fn hosts(value: &Vec<String>) -> Result<(), String> {
     let are_hosts = value.iter().all(|host| split_host(host).is_some());
-    let wanted =
-        format!(r#"at most {INTRODUCERS_MAX} hosts, each "host", "host:port" or "[IPv6]:port""#);
+    let wanted = format!(
+        r#"at most {INTRODUCERS_MAX} hosts, each "host", "host:port" or "[IPv6]:port" (in a variable: with commas between them)"#
+    );
     require(value.len() <= INTRODUCERS_MAX && are_hosts, wanted)
 }
 

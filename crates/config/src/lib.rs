@@ -23,6 +23,7 @@ pub mod original;
 mod private;
 mod problem;
 mod relations;
+mod remarks;
 pub mod settings;
 mod sources;
 pub mod value;

@@ -173,7 +173,11 @@ impl Reader {
             edits_between(variable, name) <= MISSPELT_EDITS_MAX - usize::from(is_short)
         };
         if let Some(name) = nearest(variable, names.iter().map(String::as_str).filter(is_near)) {
-            let sentence = format!("is unknown; {name} is meant?");
+            let sentence = match variable {
+                // The nearest name means the opposite.
+                "LEEKY_SECURE" => "is unknown: see raft-client secure init --help".to_owned(),
+                _ => format!("is unknown; {name} is meant?"),
+            };
             self.problem("environment", variable, sentence);
         }
     }
@@ -274,8 +278,18 @@ fn read_object(path: &Path) -> Result<Object, String> {
     })?;
     // Some editors begin a UTF-8 file with a byte order mark, which JSON does not allow.
     let text = text.trim_prefix('\u{feff}');
-    serde_json::from_str(text)
-        .map_err(|error| format!("is not a JSON object of keys and values: {error}"))
+    serde_json::from_str(text).map_err(|error| {
+        let is_comment = |line: &str| {
+            ["//", "/*", "#"]
+                .iter()
+                .any(|it| line.trim().starts_with(it))
+        };
+        let hint = match text.lines().any(is_comment) {
+            true => ". JSON has no comments",
+            false => "",
+        };
+        format!("is not a JSON object of keys and values: {error}{hint}")
+    })
 }
 
 /// The keys of a JSON object in their order. A map would silently keep only one of two equal keys.

@@ -62,9 +62,9 @@ impl Setting for Duration {
 
 /// The whole-number types need the same code.
 macro_rules! whole_number {
-    ($($type:ty),+) => {$(
+    ($($type:ty: $wanted:literal),+) => {$(
         impl Setting for $type {
-            const WANTED: &'static str = "a whole number";
+            const WANTED: &'static str = concat!("a whole number", $wanted);
 
             fn from_json(value: &Value) -> Option<Self> {
                 value.as_u64().and_then(|number| number.try_into().ok())
@@ -76,7 +76,7 @@ macro_rules! whole_number {
         }
     )+};
 }
-whole_number!(u16, u32, u64, usize);
+whole_number!(u16: " up to 65535", u32: "", u64: "", usize: "");
 
 impl Setting for bool {
     const WANTED: &'static str = "true or false";

@@ -118,6 +118,24 @@ fn a_short_variable_of_another_program_is_not_misspelt() {
 }
 
 #[test]
+fn who_wants_a_secure_node_is_not_told_the_opposite() {
+    let wrong = load("{}", &[("LEEKY_SECURE", "true")], &[]).unwrap_err();
+    assert!(wrong.ends_with("secure init --help"), "{wrong}");
+}
+
+#[test]
+fn a_comment_in_the_file_is_named() {
+    let wrong = load("{\n  // Five are too many.\n  \"Voters\": 3\n}", &[], &[]).unwrap_err();
+    assert!(wrong.ends_with("JSON has no comments"), "{wrong}");
+}
+
+#[test]
+fn an_empty_name_of_the_file_means_no_file() {
+    let daemon = Daemon::try_parse_from(["raft", "--config", ""]);
+    daemon.unwrap().configuration.load().unwrap();
+}
+
+#[test]
 fn the_original_starts_its_introducer_by_one_variable() {
     assert!(load("{}", &[("INTRODUCER", "1")], &[]).unwrap().introducer);
     let both = [("LEEKY_INTRODUCER", "0"), ("INTRODUCER", "1")];
@@ -142,7 +160,7 @@ config.json: Quorum is not configurable: a majority of the voters in the configu
 config.json: ElectTimeoutMim is unknown; the nearest valid name is ElectTimeoutMin
 config.json: Voters must be an odd number between 1 and 9, and is 4
 config.json: RPCTimeout must be at least 100 ms (the unit is now milliseconds, it was seconds), and is 3
-config.json: HTTPPort must be a whole number, and is \"6003\"
+config.json: HTTPPort must be a whole number up to 65535, and is \"6003\"
 environment: LEEKY_ELECT_TIMEOUT_MINN is unknown; LEEKY_ELECT_TIMEOUT_MIN is meant?
 --set: Nmae is unknown; the nearest valid name is Name
 --set: BindIp must be an IP address, and is \"localhost\"";

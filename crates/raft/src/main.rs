@@ -38,12 +38,18 @@ fn main() -> ExitCode {
         if std::env::var_os("CLIENT").is_some_and(|client| client != "0" && !client.is_empty()) {
             let words: Vec<_> = std::env::args_os().skip(1).collect();
             let words = words.join(" ".as_ref()).display().to_string();
-            let sentence = format!("raft is only the daemon now. Say: raft-client entry {words}");
+            let sentence = format!(
+                "raft is only the daemon now. Unset CLIENT to start it, or say: raft-client entry {words}"
+            );
             return Err((2, sentence));
         }
         let command = Command::parse();
         let config = command.configuration.load();
         let config = config.map_err(|errors| (FAILED, errors.to_string()))?;
+        let variables = std::env::vars_os().map(|(name, _)| name.display().to_string());
+        for remark in config.remarks(&Vec::from_iter(variables)) {
+            output::complain(remark);
+        }
         if command.configuration.check_config {
             // A reader that closes the output, such as `head`, is not an error.
             let _ = writeln!(io::stdout(), "{}", config.describe());
