@@ -1,6 +1,7 @@
 //! `raft-client PUT key value...`
 
 use std::ffi::OsString;
+use std::io::{IsTerminal as _, stdout};
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
@@ -30,7 +31,7 @@ pub struct Put {
     /// One word
     key: OsString,
 
-    /// Takes the value from standard input, byte for byte
+    /// Takes the value from standard input, byte for byte. The answer repeats it, except on a terminal: add >/dev/null for a secret
     #[arg(long, conflicts_with = "value")]
     stdin: bool,
 
@@ -58,15 +59,34 @@ impl Put {
         let reply = client.put_entry(entry.clone()).await?;
         // Print the answer of any other state machine unchanged.
         if reply.kind() == ResultKind::Ok && reply.data == SET {
-            return Ok(Output::line(&self.sentence(&entry)));
+            return Ok(Output::line(&self.sentence(&entry, stdout().is_terminal())));
         }
         output_of(reply.kind(), &reply.data, Output::line)
     }
 
-    fn sentence(&self, entry: &[u8]) -> Vec<u8> {
+    fn sentence(&self, entry: &[u8], is_for_terminal: bool) -> Vec<u8> {
         let key = self.key.as_bytes();
         let value = entry.get("PUT ".len() + key.len() + " ".len()..);
         let value = value.unwrap_or_default();
-        [b"Success! Set \"", key, b"\" to: \"", value, b"\""].concat()
+        let set = [b"Success! Set \"", key].concat();
+        match self.stdin && is_for_terminal {
+            // The bytes of a file would fill the terminal, and could be commands for it.
+            true => [set, format!("\" to {} bytes", value.len()).into()].concat(),
+            false => [&set[..], b"\" to: \"", value, b"\""].concat(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_terminal_does_not_get_the_bytes_of_a_file_back() {
+        let (key, stdin, value) = ("k".into(), true, Vec::new());
+        let put = Put { key, stdin, value };
+        let said = |is_for_terminal| put.sentence(b"PUT k \x1bc", is_for_terminal);
+        assert_eq!(said(true), b"Success! Set \"k\" to 2 bytes");
+        assert_eq!(said(false), b"Success! Set \"k\" to: \"\x1bc\"");
     }
 }
