@@ -252,7 +252,9 @@ impl Source {
         } else {
             // Free the memory of the last part first.
             self.piped = Bytes::new();
-            let mut bytes = Vec::with_capacity(self.part_bytes as usize);
+            let mut bytes = Vec::new();
+            let reserved = bytes.try_reserve_exact(self.part_bytes as usize);
+            reserved.context("one part does not fit into memory: lower --part-size")?;
             let mut part = (&mut self.file).take(self.part_bytes);
             let length = part.read_to_end(&mut bytes).await? as u64;
             self.has_ended = length < self.part_bytes;

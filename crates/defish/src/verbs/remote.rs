@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
-use axum::http::{Method, Request, Response, StatusCode, request::Builder};
+use axum::http::{Method, Request, Response, StatusCode, Uri, request::Builder};
 use bytes::Bytes;
 use clap::Args;
 use crc_fast::{CrcAlgorithm::Crc32IsoHdlc, Digest};
@@ -67,7 +67,7 @@ impl Options {
         let endpoint = &self.endpoint;
         let is_secure = endpoint.starts_with("https://");
         ensure!(
-            is_secure || endpoint.starts_with("http://"),
+            (is_secure || endpoint.starts_with("http://")) && endpoint.parse::<Uri>().is_ok(),
             "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure"
         );
         // A path would be taken for the bucket, and the file would be stored under another name.

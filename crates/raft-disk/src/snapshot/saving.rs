@@ -71,7 +71,8 @@ impl SnapshotReader {
 /// The name of the file in its directory.
 fn name_of(path: &Path) -> Result<&str, DiskError> {
     let name = path.file_name().and_then(|name| name.to_str());
-    name.ok_or_else(|| DiskError::at("use", path)(io::ErrorKind::InvalidInput.into()))
+    let why = "it must end with the name of a file, in UTF-8";
+    name.ok_or_else(|| DiskError::at("use", path)(io::Error::new(io::ErrorKind::InvalidInput, why)))
 }
 
 /// A snapshot that is being saved to a file. Dropped before [`Saving::finish`] has succeeded, it leaves
