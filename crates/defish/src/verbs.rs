@@ -72,6 +72,9 @@ pub enum Verb {
         /// List the damaged files, and those whose holders are all away. The latter are readable again when a holder is back
         #[arg(long, conflicts_with_all = ["remote", "damaged"])]
         unreadable: bool,
+        /// List the files that cannot be read if one more zone fails: their holders that answer are all in one zone
+        #[arg(long, conflicts_with_all = ["remote", "damaged", "unreadable"])]
+        in_one_zone: bool,
         #[command(flatten)]
         raft: Raft,
     },
@@ -188,6 +191,9 @@ async fn perform(verb: Verb) -> Result<()> {
         Verb::Ls {
             unreadable, raft, ..
         } if unreadable => held::print_bad_files(&raft.index().await?, Health::is_unreadable).await,
+        Verb::Ls {
+            in_one_zone, raft, ..
+        } if in_one_zone => held::print_in_one_zone(&raft.index().await?).await,
         Verb::Ls { remote, raft, .. } => held::ls(&raft.index().await?, &remote).await,
         Verb::Store { node, raft } => held::print_files(&raft.index().await?, &node).await,
         Verb::Leave { node, undo, raft } => leave::run(&raft.index().await?, &node, undo).await,

@@ -241,6 +241,7 @@ fn each_zone_gets_a_copy() {
         .eventually("all are in the garage", SOON, |_| {
             (files.says(1, &["store", "n4"]).lines().count() == 40).then_some(())
         });
+    assert_eq!(files.says(1, &["ls", "--in-one-zone"]), "");
     let status = files.says(1, &["status", "--json"]);
     assert!(status.contains("\"zone\": \"garage\""), "{status}");
     let status = files.says(1, &["status"]);
@@ -249,6 +250,11 @@ fn each_zone_gets_a_copy() {
         matches!(zones[..], [it] if it.starts_with("n4: ") && it.ends_with("zone garage")),
         "{status}"
     );
+    files.cluster.kill(4);
+    files.cluster.eventually("all are in one zone", SOON, |_| {
+        let listed = files.says(1, &["ls", "--in-one-zone"]);
+        (listed.lines().count() == 40).then_some(())
+    });
 }
 
 #[test]

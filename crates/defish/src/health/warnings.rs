@@ -10,9 +10,9 @@ use super::StoreHealth;
 pub const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// The warning when the stores that are away may be all holders of a part.
-pub const UNREADABLE: &str = "some files may have no copy on a node that answers, and then nobody can read or repair them: keep the \
-    disks of the nodes that are away, and start them. After `raft-client leave`, remove DATADIR/taken-out first. `defish ls \
-    --unreadable` names these files; the others are repaired as usual. If nodes are away and their disks are lost, run `defish leave` \
+pub const UNREADABLE: &str = "some files may have no copy on a node that answers. If `defish ls --unreadable` names none, all files \
+    can be read, and are repaired as usual. Nobody can read or repair those that it names: keep the disks of the nodes that are away, \
+    and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away and their disks are lost, run `defish leave` \
     for each of these nodes. If no node is away, some have started without their folder `files`: stop them, mount their disks, and start \
     them. If the disks are lost, `defish ls --damaged` names the files: write them again. Before you delete one, see \"Damaged files\" \
     in crates/defish/RESCUE.md";

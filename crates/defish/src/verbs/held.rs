@@ -108,6 +108,19 @@ pub async fn print_files(index: &IndexClient, node: &str) -> Result<()> {
     for_all_buckets(index, List::default(), print).await
 }
 
+/// `defish ls --in-one-zone`: prints the files with a part whose holders that answer are in fewer than two zones.
+pub async fn print_in_one_zone(index: &IndexClient) -> Result<()> {
+    let stores = Health::query(index).await?.stores;
+    let is_in_one = |part: &Part| {
+        let holders = stores
+            .iter()
+            .filter(|it| !it.is_away && part.is_on(it.store));
+        BTreeSet::from_iter(holders.map(|it| &it.zone)).len() < 2
+    };
+    let print = async |at: &Path, files| print_page(index, &at.bucket, files, is_in_one).await;
+    for_all_buckets(index, List::default(), print).await
+}
+
 /// `defish ls --damaged` and `--unreadable`: prints the files with a part that `is_wanted`, and warns of open uploads that have lost a
 /// part. A store that leaves stays on the list until the [lost](Health::is_lost) files are deleted or written again.
 pub async fn print_bad_files(

@@ -88,7 +88,11 @@ fn print_for_people(health: &Health) -> std::io::Result<()> {
 /// What becomes of the copies that are short.
 fn outlook(health: &Health) -> String {
     match (health.repair_begins_s, health.whole_in_s.map(time)) {
-        (_, None) => "and they may stay so until a person helps".to_owned(),
+        (0, None) => "and they may stay so until a person helps".to_owned(),
+        (begins, None) => format!(
+            "repair begins in {}, but some may stay so until a person helps",
+            time(begins)
+        ),
         (0, Some(whole)) => format!("and being made: whole in about {whole}"),
         (begins, Some(whole)) => {
             format!("repair begins in {}: whole in about {whole}", time(begins))
