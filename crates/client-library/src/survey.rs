@@ -60,12 +60,24 @@ impl Client {
     /// # Errors
     /// [`ClientError::NoNodeAnswered`] when not a single node answers.
     pub async fn status(&mut self) -> Result<Survey, ClientError> {
+        Ok(self.status_and_zones().await?.0)
+    }
+
+    /// [`Client::status`], and the zones of the nodes that answer and have one, by [`NodeRow::node_id`].
+    ///
+    /// # Errors
+    /// As [`Client::status`].
+    pub async fn status_and_zones(
+        &mut self,
+    ) -> Result<(Survey, BTreeMap<String, String>), ClientError> {
         let deadline = self.deadline();
         let mut found = self.survey(ROUNDS_MAX, deadline).await?;
         let connector = &self.shared.connections.connector();
         found.await_fresh_contacts(connector, deadline).await;
         found.find_idle_voters(connector, deadline).await;
-        Ok(summary(&found))
+        let zone = |it: &StatusReply| Some((hex(&it.node.as_ref()?.node_id), printable(&it.zone)));
+        let zones = found.all().filter(|it| !it.zone.is_empty());
+        Ok((summary(&found), zones.filter_map(zone).collect()))
     }
 
     /// The addresses from which programs have called in plain text within the last hour, while the cluster becomes secure.

@@ -103,7 +103,15 @@ fn status_warns_of_a_zone_with_most_voters_until_another_zone_has_a_spare() {
     cluster.eventually("the warning ends", SOON, |cluster| {
         warning(cluster).is_none().then_some(())
     });
-    assert!(cluster.log(sixth, Process::Raft).contains(", zone attic"));
+    let said = cluster.says(&["status"]);
+    let zones = Vec::from_iter(said.lines().filter(|it| it.starts_with("Zone")));
+    let expected = [
+        "Zone attic: n4, n6 (2 of 5 votes)",
+        "Zone cellar: n1, n2, n3 (2 of 5 votes)",
+        "Zone garage: n5 (1 of 5 votes)",
+    ];
+    assert_eq!(zones, expected);
+    assert!(cluster.says(&["status", "--json"]).contains(": \"garage\""));
 }
 
 #[test]

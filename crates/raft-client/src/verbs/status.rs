@@ -1,8 +1,10 @@
 //! `raft-client status`
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use clap::Args;
+use serde::Serialize;
 
 use super::output::Output;
 use crate::Client;
@@ -35,15 +37,46 @@ impl Status {
     /// Asks all nodes for their state, and returns it as a table or as JSON. With `--exit-code` the exit code says
     /// how the cluster is.
     pub(super) async fn run(&self, client: &mut Client) -> Result<Output, ClientError> {
-        let survey = client.status().await?;
+        let (survey, zones) = client.status_and_zones().await?;
+        let report = Report { survey, zones };
         let mut output = match self.json {
-            true => Output::json(&survey)?,
-            false => Output::text(table(&survey)),
+            true => Output::json(&report)?,
+            false => Output::text(table(&report)),
         };
         if self.exit_code {
-            output.code = survey.verdict.exit_code();
+            output.code = report.survey.verdict.exit_code();
         }
         Ok(output)
+    }
+}
+
+/// All that `status` shows.
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    survey: Survey,
+    /// The zone of each node that has answered and has one, by its id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    zones: BTreeMap<String, String>,
+}
+
+impl Report {
+    /// A line for each zone, with those of its nodes that have answered. Nothing if no node has a zone.
+    fn zone_lines(&self) -> String {
+        let mut by_zone = BTreeMap::<String, Vec<&NodeRow>>::new();
+        let rows = self.survey.nodes.iter();
+        for row in rows.filter(|it| it.answered && !self.zones.is_empty()) {
+            let zone = self.zones.get(&row.node_id);
+            let title = zone.map_or("No zone".to_owned(), |it| format!("Zone {it}"));
+            by_zone.entry(title).or_default().push(row);
+        }
+        let line = |(title, rows): (String, Vec<&NodeRow>)| {
+            let votes = rows.iter().filter(|it| it.standing == "voter").count();
+            let names = Vec::from_iter(rows.iter().map(|it| it.node.as_str())).join(", ");
+            let voters = self.survey.verdict.voters;
+            format!("{title}: {names} ({votes} of {voters} votes)\n")
+        };
+        by_zone.into_iter().map(line).collect()
     }
 }
 
@@ -52,11 +85,12 @@ const HEADINGS: [&str; 9] = [
 ];
 
 /// What `raft-client status` prints: a table of all nodes, remarks and alarms below it, and in the last line the health of the cluster.
-fn table(survey: &Survey) -> String {
+fn table(report: &Report) -> String {
+    let survey = &report.survey;
     let rows = survey.nodes.iter().map(cells);
     // `usize::MAX`: no limit for the width of a line.
     let lines = aligned(HEADINGS, rows, usize::MAX);
-    let mut text = lines.join("\n") + "\n";
+    let mut text = lines.join("\n") + "\n" + &report.zone_lines();
     // The note of a disaster recovery, such as "recovered from cluster ...".
     if !survey.recovered.is_empty() {
         let _ = writeln!(text, "This cluster was {}", survey.recovered);

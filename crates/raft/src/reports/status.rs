@@ -90,6 +90,7 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         takes_no_part: recovery::stands_aside(shared),
         // Whether other machines can call this node without TLS.
         is_open: is_open(shared),
+        zone: shared.config.zone.clone(),
         plain_callers: plain_callers.iter().map(IpAddr::to_string).collect(),
     }
 }
