@@ -41,6 +41,9 @@ const STARTING_TIME: Duration = Duration::from_secs(3);
 /// failing, and is alone in its zone, would use up the changes that replace dead voters.
 const SPREADING_BUDGET_PERCENT: u64 = 75;
 
+/// A vote moves only to a spare that has been steady for `dead_server_timeout`, or for so many election timeouts if that is shorter.
+const STEADY_TIMEOUTS: u32 = 10;
+
 /// What the leader has measured of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -57,7 +60,8 @@ pub struct NodeView {
     pub healthy: bool,
     /// The zone that the node has reported to this leader.
     pub zone: Zone,
-    /// For how long the node has been well, and has answered and stored each entry in time. Measured only if it has a zone.
+    /// For how long the node has been well, and has answered and stored each entry in time. Zero if it has no zone, or lacks the
+    /// present configuration.
     pub steady_for: Duration,
 }
 
@@ -513,8 +517,8 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
 /// Plans to spread the votes evenly over the zones, if the cluster can then survive the loss of any zone (rule: votes follow zones).
 /// The leader keeps its vote. `None` if no vote moves.
 ///
-/// This plan alone takes votes from nodes that work. So it waits until all voters answer and have a zone, and it asks more of a spare
-/// than the others do: a change whose new voters store nothing is never committed, and stops all writes.
+/// Only this plan takes votes from nodes that work. A change whose new voters store nothing is never committed, and stops all writes. So
+/// the plan waits until all voters answer, asks more of a spare than other plans do, and moves only a minority of the votes at once.
 fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     let old_voters = &view.configuration.voters;
     let is_known = |voter: &NodeId| view.hears(*voter) && view.zone_of(*voter) != NO_ZONE;
@@ -524,22 +528,34 @@ fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     {
         return None;
     }
+    let options = view.options;
+    let long = (options.elect_timeout_max * STEADY_TIMEOUTS).min(options.dead_server_timeout);
     let is_steady = |spare: &NodeId| {
-        let is_long = |it: &NodeView| it.steady_for >= view.options.dead_server_timeout;
-        view.nodes.get(spare).is_some_and(is_long) && view.zone_of(*spare) != NO_ZONE
+        let measured = view.nodes.get(spare);
+        measured.is_some_and(|it| it.steady_for >= long && it.zone != NO_ZONE)
     };
     let mut spares = BTreeSet::from_iter(ready_learners(view).into_iter().filter(is_steady));
+    let minority = old_voters.len() / 2;
+    // The voters after each move.
+    let mut steps = Vec::new();
     let mut voters = old_voters.clone();
     while let Some((voter, spare)) = best_move(view, &voters, &spares) {
         voters.remove(&voter);
         spares.remove(&spare);
         voters.insert(spare);
+        steps.push(voters.clone());
     }
-    let moved = voters.difference(old_voters).count();
-    let is_in_minority = |it: &NodeId| view.votes_in_zone_of(*it, &voters) <= voters.len() / 2;
-    (moved > 0 && voters.iter().all(is_in_minority)).then(|| Plan {
-        voters,
-        ..unchanged_plan(view, format!("{moved} vote(s) moved to other zones"))
+    if voters
+        .iter()
+        .any(|it| view.votes_in_zone_of(*it, &voters) > minority)
+    {
+        return None;
+    }
+    steps.truncate(minority);
+    let reason = format!("{} vote(s) moved to other zones", steps.len());
+    Some(Plan {
+        voters: steps.pop()?,
+        ..unchanged_plan(view, reason)
     })
 }
 

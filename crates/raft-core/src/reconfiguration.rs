@@ -481,10 +481,15 @@ impl Raft {
         self.drop_obsolete_requests();
         // A peer counts as caught up if it has acknowledged this index.
         let caught_up_index = self.kept_up_index();
+        let configuration_index = self.configuration().0;
         let leading = self.leading_mut()?;
         let nodes = leading.progress.iter();
-        let nodes =
-            nodes.map(|(node, peer)| (*node, node_view(peer, &options, now, caught_up_index)));
+        let nodes = nodes.map(|(node, peer)| {
+            (
+                *node,
+                node_view(peer, &options, now, caught_up_index, configuration_index),
+            )
+        });
         let nodes: BTreeMap<NodeId, NodeView> = nodes.collect();
         let changes = &mut leading.reconfiguring;
         // Automatic changes are limited per hour, so only those of the last hour count.
@@ -749,7 +754,13 @@ fn has_restarted_since(boots: &BTreeMap<NodeId, Boot>, node: NodeId, boot: Boot)
 
 /// A peer that fell silent cannot reset its `caught_up_since`, so ignore that time once the log has gone on
 /// without the peer.
-fn node_view(peer: &Progress, options: &Options, now: Time, kept_up: Index) -> NodeView {
+fn node_view(
+    peer: &Progress,
+    options: &Options,
+    now: Time,
+    kept_up: Index,
+    configuration_index: Index,
+) -> NodeView {
     let caught_up_since = peer.caught_up_since.filter(|_| peer.match_index >= kept_up);
     NodeView {
         silent_for: now.since(peer.last_contact),
@@ -758,6 +769,10 @@ fn node_view(peer: &Progress, options: &Options, now: Time, kept_up: Index) -> N
         caught_up_for: caught_up_since.map(|since| now.since(since)),
         healthy: !peer.health.disk_sick && !peer.health.state_machine_sick,
         zone: peer.health.zone,
-        steady_for: peer.steady_for(options, now),
+        // In an idle cluster, only the last change shows whether the peer still stores entries.
+        steady_for: match peer.match_index >= configuration_index {
+            true => peer.steady_for(options, now),
+            false => Duration::ZERO,
+        },
     }
 }

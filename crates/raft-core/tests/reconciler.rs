@@ -617,7 +617,7 @@ fn zoned(zones: &str, voters: u64) -> Scene {
 }
 
 /// Rule: votes follow zones. Tries every way to put seven nodes into three zones. If the best choice of voters survives the loss of
-/// any zone, one change spreads the votes as well as that choice. Otherwise nothing changes.
+/// any zone, two changes spread the votes as well as that choice. Otherwise nothing changes.
 #[test]
 fn votes_spread_as_evenly_as_the_zones_allow() {
     const NODES: u32 = 7;
@@ -639,12 +639,18 @@ fn votes_spread_as_evenly_as_the_zones_allow() {
         let was_best = votes(&scene.configuration.voters) == best;
         let (plan, is_in_vain) = (scene.plan(), best[0] as u64 > voters / 2);
         assert_eq!(plan.is_none(), was_best || is_in_vain, "{zones}: {plan:?}");
-        if let Some(plan) = plan {
-            assert_eq!(votes(&plan.voters), best, "{zones}: {plan:?}");
+        for _ in 0..2 {
+            let Some(plan) = scene.plan() else { break };
+            let moved = plan.voters.difference(&scene.configuration.voters).count();
+            assert!(moved as u64 <= voters / 2, "{zones}: {plan:?}");
             assert!(plan.voters.contains(&node(LEADER)) && plan.removed.is_empty());
             scene.carry_out(&plan);
-            assert_eq!(scene.plan(), None, "{zones}");
         }
+        assert_eq!(scene.plan(), None, "{zones}");
+        assert!(
+            is_in_vain || votes(&scene.configuration.voters) == best,
+            "{zones}"
+        );
     }
 }
 
@@ -663,6 +669,10 @@ fn a_vote_moves_only_between_nodes_that_answer_and_have_zones() {
         assert_eq!(scene.plan(), None, "{scene:?}");
     }
     let mut scene = zoned("aabc", 3);
+    scene.options.dead_server_timeout = Duration::from_secs(3600);
+    assert_eq!(scene.plan(), None);
+    scene.nodes.get_mut(&node(4)).unwrap().steady_for = Duration::from_secs(15);
+    assert!(scene.plan().is_some(), "ten election timeouts are enough");
     scene.stopping = set([4]);
     assert_eq!(scene.plan(), None);
 }

@@ -768,13 +768,23 @@ fn votes_move_only_to_spares_that_have_long_been_steady() {
         Full,
         /// They answer heartbeats, and get no entries.
         Blocked,
+        /// The same while nothing is written, so that nothing shows it.
+        BlockedUnseen,
         /// They are away for two of each eight seconds.
         Flapping,
         /// Their disks may have lost entries.
         Suspect,
     }
     use Spares::*;
-    for spares in [Well, Distant, Full, Blocked, Flapping, Suspect] {
+    for spares in [
+        Well,
+        Distant,
+        Full,
+        Blocked,
+        BlockedUnseen,
+        Flapping,
+        Suspect,
+    ] {
         let members = Configuration {
             learners: voters(&[4, 5]),
             ..configuration(&[1, 2, 3])
@@ -796,7 +806,7 @@ fn votes_move_only_to_spares_that_have_long_been_steady() {
         let moved_after = (0..120).find_map(|round| {
             let earlier = one.raft.last().index;
             one.wait(milliseconds(250));
-            if ![Full, Suspect].contains(&spares) {
+            if ![Full, Suspect, BlockedUnseen].contains(&spares) {
                 one.put("x");
             }
             for (peer, zone) in [(2, 1), (3, 1), (4, 2), (5, 3)] {
@@ -804,7 +814,7 @@ fn votes_move_only_to_spares_that_have_long_been_steady() {
                 if is(Flapping) && round % 32 >= 24 {
                     continue;
                 }
-                if !is(Blocked) {
+                if !is(Blocked) && !is(BlockedUnseen) {
                     let last = one.raft.last().index;
                     one.hear(peer, ack(term, if is(Distant) { earlier } else { last }));
                 }
@@ -815,11 +825,21 @@ fn votes_move_only_to_spares_that_have_long_been_steady() {
                 };
                 one.hear(peer, health_reply(term, health));
             }
-            let has_moved = one.raft.configuration().1.voters != voters(&[1, 2, 3]);
-            has_moved.then(|| (one.now - begun).as_secs())
+            let have_moved = one.raft.configuration().1.voters == voters(&[1, 4, 5]);
+            have_moved.then(|| (one.now - begun).as_secs())
         });
-        let expected = [Well, Distant].contains(&spares).then_some(10);
-        assert_eq!(moved_after, expected, "{spares:?}");
+        let is_due = [Well, Distant].contains(&spares);
+        assert_eq!(
+            moved_after.map(|it| (10..13).contains(&it)),
+            is_due.then_some(true),
+            "{spares:?}"
+        );
+        // One vote may move to a spare whose fault nothing shows. The two other voters still commit.
+        let (index, latest) = one.raft.configuration();
+        let moved = latest.voters.intersection(&voters(&[4, 5])).count();
+        let is_harmless =
+            moved == usize::from(spares == BlockedUnseen) && index <= one.raft.commit_index();
+        assert!(is_due || is_harmless, "{spares:?}: {latest:?}");
     }
 }
 
