@@ -27,7 +27,7 @@ LABEL leeky-raft.stage=runtime
 # The folder belongs to the daemons before it becomes a volume: an empty volume takes over its owner.
 RUN groupadd --system --gid 10001 leeky \
  && useradd --system --uid 10001 --gid leeky --home-dir /data --no-create-home --shell /usr/sbin/nologin leeky \
- && mkdir /data \
+ && mkdir -m 700 /data \
  && chown leeky:leeky /data
 COPY --from=builder \
      /source/target/release/member \

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const LOCK_FILE: &str = "lock";
 
 /// A folder gets a name with this ending before it is removed. Otherwise a recovery might try to read one that is half gone.
-const BEING_REMOVED: &str = ".being-removed";
+pub(crate) const BEING_REMOVED: &str = ".being-removed";
 
 /// How many numbers are tried to find a free name. Usually the first one is free.
 const MOST_FOLDERS: u32 = 1000;

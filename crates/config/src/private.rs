@@ -7,24 +7,29 @@ use std::path::Path;
 
 use rustix::fs::Mode;
 
-use crate::aside::is_aside;
+use crate::aside::{BEING_REMOVED, is_aside};
 
-/// What the programs of a node keep at the top of the data directory. A name that is missing here costs only a warning, and only if others
-/// may read that directory.
-const NAMES_OF_NODE: [&str; 12] = [
+/// What the programs of a node keep at the top of the data directory. If a name is missing here, a directory that others may read stays so,
+/// with a warning.
+const NAMES_OF_NODE: [&str; 14] = [
     "member",
     "raft",
     "state-machine",
+    "state-machine-answers",
     "state-machine-run",
     "state-on-its-way",
     "files",
     "secure",
     "secured",
+    "new-authority.pem",
     "restore.snapshot",
     "retired",
     "taken-out",
     "deviation.txt",
 ];
+
+/// What may follow such a name.
+const ENDINGS: [&str; 4] = ["", ".part", ".socket", BEING_REMOVED];
 
 /// What this process creates from now on belongs to its user alone: folders with mode 0700, and files with 0600.
 pub fn create_only_private_files() {
@@ -33,20 +38,20 @@ pub fn create_only_private_files() {
 
 /// As [`create_only_private_files`]. All others also lose their permissions for what a node keeps in the data directory: an earlier
 /// version let them read it. They lose those for the directory itself only if it holds nothing else, because it may be `/var/lib`, or a
-/// person's home.
+/// person's home. Returns the name of such another file, if others may still read the directory because of it.
 ///
 /// # Errors
-/// Some file or folder belongs to another user, or the directory stays open because it holds other files. All else was changed. Whatever
-/// else is wrong, such as a read-only file system, is no error here: the process finds that out when it writes, and says so once.
-pub fn keep_private(data_dir: &Path) -> io::Result<()> {
+/// Some file or folder belongs to another user. The others were changed. Whatever else is wrong, such as a read-only file
+/// system, is no error here: the process finds that out when it writes, and says so once.
+pub fn keep_private(data_dir: &Path) -> io::Result<Option<String>> {
     create_only_private_files();
     close_data_dir(data_dir).or_else(|error| match error.kind() {
         io::ErrorKind::PermissionDenied => Err(error),
-        _ => Ok(()),
+        _ => Ok(None),
     })
 }
 
-fn close_data_dir(data_dir: &Path) -> io::Result<()> {
+fn close_data_dir(data_dir: &Path) -> io::Result<Option<String>> {
     let (mut result, mut foreign) = (Ok(()), None);
     for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
@@ -58,22 +63,19 @@ fn close_data_dir(data_dir: &Path) -> io::Result<()> {
         }
     }
     let metadata = fs::metadata(data_dir)?;
-    match foreign {
-        _ if !is_open(&metadata) => result,
-        None => close(data_dir, &metadata).and(result),
-        Some(name) => Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            format!(
-                "it also holds {name:?}, so its permissions stay. Run `chmod go=` on it if only this node uses it"
-            ),
-        )),
+    if is_open(&metadata) && foreign.is_none() {
+        close(data_dir, &metadata)?;
     }
+    result.map(|()| foreign.filter(|_| is_open(&metadata)))
 }
 
 fn belongs_to_node(name: &str) -> bool {
-    // Such as `raft-retired-1`.
-    let is_put_aside = |program: &&str| is_aside(name, program);
-    NAMES_OF_NODE.contains(&name) || NAMES_OF_NODE.iter().any(is_put_aside)
+    let has_ending = |own: &str| {
+        name.strip_prefix(own)
+            .is_some_and(|it| ENDINGS.contains(&it))
+    };
+    let mut names = NAMES_OF_NODE.into_iter();
+    names.any(|own| has_ending(own) || is_aside(name, own))
 }
 
 /// Takes all permissions from group and others, for `path` and everything below it. A folder is changed last, and one that is private
@@ -132,7 +134,14 @@ mod tests {
     fn nobody_else_may_read_what_an_earlier_version_has_written() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        write_for_all(data, &["raft/log", "member.retired-1/identity"]);
+        write_for_all(
+            data,
+            &[
+                "raft/log",
+                "member.retired-1/identity",
+                "restore.snapshot.part",
+            ],
+        );
         keep_private(data).unwrap();
         for name in ["", "raft", "raft/log", "member.retired-1/identity"] {
             assert_eq!(mode(&data.join(name)), 0o700, "{name}");
@@ -145,13 +154,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
         write_for_all(data, &["raft/log", "www/index.html"]);
-        let warning = keep_private(data).unwrap_err().to_string();
-        assert!(warning.contains("\"www\""), "{warning}");
+        assert_eq!(keep_private(data).unwrap().unwrap(), "www");
         let modes = ["", "www", "www/index.html", "raft"].map(|it| mode(&data.join(it)));
         assert_eq!(modes, [0o755, 0o755, 0o755, 0o700]);
         // They may be those of the node's own program.
         fs::set_permissions(data, Permissions::from_mode(0o700)).unwrap();
-        keep_private(data).unwrap();
+        assert_eq!(keep_private(data).unwrap(), None);
     }
 
     #[test]

@@ -106,9 +106,13 @@ fn signals() -> anyhow::Result<impl Future<Output = ()>> {
 /// The daemon could not start; the error is one sentence for a person.
 pub fn run(config: Config) -> anyhow::Result<Ending> {
     let level = logging::start(&config)?;
-    if let Err(error) = config::keep_private(&config.data_dir) {
-        let data = config.data_dir.display();
-        tracing::warn!("others may read {data}: {error}");
+    let data = config.data_dir.display();
+    match config::keep_private(&config.data_dir) {
+        Ok(None) => {}
+        Ok(Some(other)) => tracing::warn!(
+            "others may read {data}: it also holds {other:?}, so its permissions stay. Run `chmod go=` on it if only this node uses it"
+        ),
+        Err(error) => tracing::warn!("others may read {data}: {error}"),
     }
     let runtime = runtime()?;
     let ending = runtime.block_on(async { run_until(config, level, signals()?).await });
