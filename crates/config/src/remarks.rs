@@ -6,19 +6,20 @@ use crate::settings::{Config, KEYS};
 const OF_SERVICES: [&str; 4] = ["_SERVICE_HOST", "_SERVICE_PORT", "_TCP", "_UDP"];
 
 impl Config {
-    /// A sentence for each thing that a person has probably not meant. `variables` are the names in the environment.
+    /// A sentence for each thing that a person has probably not meant. `variables` are the names of those in the environment that have a value.
     pub fn remarks(&self, variables: &[String]) -> Vec<String> {
         let mut remarks = Vec::new();
-        let ignored = Vec::from_iter(variables.iter().filter(|it| is_ignored(it, variables)));
+        let ignored = variables.iter().filter(|it| is_ignored(it, variables));
+        let ignored = Vec::from_iter(ignored.map(|it| without_value(it)));
         if !ignored.is_empty() {
             remarks.push(format!(
-                "environment: these are no settings, and the node ignores them: {ignored:?}. crates/config/README.md has all names"
+                "environment: these are not settings, and the node ignores them: {ignored:?}. crates/config/README.md has all names"
             ));
         }
         let path = self.data_dir.to_string_lossy();
         if path.starts_with('~') || path.trim() != path {
             remarks.push(format!(
-                "DataDir is {path:?}, and is used letter by letter: `~` is not your home, and white space is a part of the name"
+                "DataDir is {path:?}, and is used exactly as written: `~` is not your home, and white space is a part of the name"
             ));
         }
         remarks
@@ -36,6 +37,13 @@ fn is_ignored(variable: &str, all: &[String]) -> bool {
     name.to_ascii_uppercase().starts_with("LEEKY_")
         && KEYS.iter().all(|key| key.environment() != variable)
         && !all.iter().any(is_of_service)
+}
+
+/// After a line such as `LEEKY_JOIN_TOKEN:secret==`, the name of the variable holds a secret.
+fn without_value(variable: &str) -> &str {
+    let is_of_name = |it: char| it.is_ascii_alphanumeric() || it == '_';
+    let name = variable.trim_start_matches(|it| !is_of_name(it));
+    variable.trim_suffix(name.trim_start_matches(is_of_name))
 }
 
 #[cfg(test)]
@@ -58,6 +66,8 @@ mod tests {
             let list = format!("[{wrong:?}]");
             assert!(remarks.concat().contains(&list), "{remarks:?}");
         }
+        let remarks = Config::default().remarks(&["LEEKY_JOIN_TOKEN:secret".into()]);
+        assert!(remarks[0].contains("[\"LEEKY_JOIN_TOKEN\"]"), "{remarks:?}");
     }
 
     #[test]

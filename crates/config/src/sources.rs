@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 
-use crate::nearest::{edits_between, nearest};
+use crate::nearest::nearest;
 use crate::problem::{ConfigErrors, Problem};
 use crate::settings::{Config, KEYS, Key};
 use crate::{checks, original, relations};
@@ -19,9 +19,6 @@ pub const CONFIG_FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// An unknown environment variable that differs from a valid name by at most so many letters is reported as misspelt.
 /// Others are ignored: orchestrators set variables named after services (`LEEKY_RAFT_SERVICE_HOST`).
 const MISSPELT_EDITS_MAX: usize = 2;
-
-/// A valid name of at most this length, such as `LEEKY_ZONE`, gets one edit less: `LEEKY_ROLE` is another word.
-const SHORT_VARIABLE_BYTES: usize = 10;
 
 /// Reads the sources one after another into one configuration, and collects the problems.
 #[derive(Default)]
@@ -167,12 +164,11 @@ impl Reader {
         if !variable.starts_with("LEEKY_") {
             return;
         }
-        let names: Vec<String> = KEYS.iter().map(Key::environment).collect();
-        let is_near = |name: &&str| {
-            let is_short = name.len() <= SHORT_VARIABLE_BYTES;
-            edits_between(variable, name) <= MISSPELT_EDITS_MAX - usize::from(is_short)
-        };
-        if let Some(name) = nearest(variable, names.iter().map(String::as_str).filter(is_near)) {
+        // A node that has always started with `LEEKY_ROLE` or `LEEKY_ZONES` must still start. It gets a remark.
+        let keys = KEYS.iter().filter(|key| key.name != "Zone");
+        let names: Vec<String> = keys.map(Key::environment).collect();
+        let near = nearest(variable, names.iter().map(String::as_str));
+        if let Some((name, _)) = near.filter(|(_, edits)| *edits <= MISSPELT_EDITS_MAX) {
             let sentence = match variable {
                 // The nearest name means the opposite.
                 "LEEKY_SECURE" => "is unknown: see raft-client secure init --help".to_owned(),
@@ -207,7 +203,7 @@ impl Reader {
             self.problem(source, name, sentence);
             return;
         }
-        let near = nearest(name, KEYS.iter().map(|key| key.name)).unwrap_or_default();
+        let near = nearest(name, KEYS.iter().map(|key| key.name)).map_or("", |(near, _)| near);
         let sentence = format!("is unknown; the nearest valid name is {near}");
         self.problem(source, &shortened(name), sentence);
     }

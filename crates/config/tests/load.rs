@@ -107,11 +107,11 @@ fn a_zone_has_two_variables_and_no_white_space_around_it() {
 }
 
 #[test]
-fn a_short_variable_of_another_program_is_not_misspelt() {
-    for variable in ["LEEKY_ROLE", "LEEKY_MODE", "LEEKY_HOME"] {
+fn only_variables_near_the_keys_of_releases_count_as_misspelt() {
+    for variable in ["LEEKY_ROLE", "LEEKY_ZONES"] {
         load("{}", &[(variable, "x")], &[]).unwrap();
     }
-    for variable in ["LEEKY_ZONES", "LEEKY_NAEM", "LEEKY_VOTE", "LEEKY_Zone"] {
+    for variable in ["LEEKY_VOTE", "LEEKY_Voters"] {
         let wrong = load("{}", &[(variable, "x")], &[]).unwrap_err();
         assert!(wrong.contains("is meant?"), "{wrong}");
     }
