@@ -90,7 +90,7 @@ fn outlook(health: &Health) -> String {
     match (health.repair_begins_s, health.whole_in_s.map(time)) {
         (0, None) => "and they may stay so until a person helps".to_owned(),
         (begins, None) => format!(
-            "repair begins in {}, but some may stay so until a person helps",
+            "and they may stay so until a person helps; repair begins in {}",
             time(begins)
         ),
         (0, Some(whole)) => format!("and being made: whole in about {whole}"),

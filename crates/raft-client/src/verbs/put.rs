@@ -16,6 +16,9 @@ use crate::ClientError;
 /// have to keep it with the result.
 const SET: &[u8] = b"Success!";
 
+/// Of a longer value from standard input, a terminal is shown only the size.
+const SHOWN_BYTES_MAX: usize = 4096;
+
 /// Sets a key of the key-value store to a value
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -31,7 +34,7 @@ pub struct Put {
     /// One word
     key: OsString,
 
-    /// Takes the value from standard input, byte for byte. The answer repeats it, except on a terminal: add >/dev/null for a secret
+    /// Takes the value from standard input, byte for byte. The answer repeats it, on a terminal only a short text: add >/dev/null for a secret
     #[arg(long, conflicts_with = "value")]
     stdin: bool,
 
@@ -69,8 +72,11 @@ impl Put {
         let value = entry.get("PUT ".len() + key.len() + " ".len()..);
         let value = value.unwrap_or_default();
         let set = [b"Success! Set \"", key].concat();
-        match self.stdin && is_for_terminal {
-            // The bytes of a file would fill the terminal, and could be commands for it.
+        // The bytes of a file would fill the terminal, and could be commands for it.
+        let is_text = |it: &str| it.chars().all(|it| !it.is_control() || it.is_whitespace());
+        let is_short_text =
+            value.len() <= SHOWN_BYTES_MAX && str::from_utf8(value).is_ok_and(is_text);
+        match self.stdin && is_for_terminal && !is_short_text {
             true => [set, format!("\" to {} bytes", value.len()).into()].concat(),
             false => [&set[..], b"\" to: \"", value, b"\""].concat(),
         }
@@ -88,5 +94,6 @@ mod tests {
         let said = |is_for_terminal| put.sentence(b"PUT k \x1bc", is_for_terminal);
         assert_eq!(said(true), b"Success! Set \"k\" to 2 bytes");
         assert_eq!(said(false), b"Success! Set \"k\" to: \"\x1bc\"");
+        assert!(put.sentence(b"PUT k a\n", true).ends_with(b"to: \"a\n\""));
     }
 }
