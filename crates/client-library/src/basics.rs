@@ -87,6 +87,6 @@ pub fn duration_up_to(most: Duration, text: &str) -> Result<Duration, String> {
         seconds.and_then(|(n, unit_seconds)| Duration::try_from_secs_f64(n * unit_seconds).ok());
     let time = time.filter(|time| !time.is_zero() && *time <= most);
     time.ok_or_else(|| {
-        format!("{text:?} is no time that fits here. Write 5, 0.5, 500ms or 30s, or use the units m, h and d: above 0, and at most {most:?}")
+        format!("{text:?} is no time: write 5, 0.5, 500ms, 30s, 5m, 12h or 7d, at most {most:?} and more than 0")
     })
 }

@@ -6,7 +6,7 @@ use crate::settings::{Config, KEYS};
 const OF_SERVICES: [&str; 4] = ["_SERVICE_HOST", "_SERVICE_PORT", "_TCP", "_UDP"];
 
 impl Config {
-    /// A sentence for each thing that a person has probably not meant. `variables` are the names of those in the environment that have a value.
+    /// A sentence for each thing that a person has probably not meant. `variables`: the names of all variables that have a value.
     pub fn remarks(&self, variables: &[String]) -> Vec<String> {
         let mut remarks = Vec::new();
         let ignored = variables.iter().filter(|it| is_ignored(it, variables));
@@ -26,7 +26,7 @@ impl Config {
     }
 }
 
-/// Whether a variable looks like a setting, and is none.
+/// Whether a variable looks like a setting, but is not one.
 fn is_ignored(variable: &str, all: &[String]) -> bool {
     // A file of variables may have a byte order mark or spaces before a name.
     let name = variable.trim_start_matches(|it: char| !it.is_ascii_alphabetic());

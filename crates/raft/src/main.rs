@@ -39,7 +39,7 @@ fn main() -> ExitCode {
             let words: Vec<_> = std::env::args_os().skip(1).collect();
             let words = words.join(" ".as_ref()).display().to_string();
             let sentence = format!(
-                "raft is only the daemon now. Unset CLIENT to start it, or say: raft-client entry {words}"
+                "CLIENT is set, but raft is only the daemon now. Say: raft-client entry {words}"
             );
             return Err((2, sentence));
         }

@@ -12,10 +12,10 @@ pub const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers. If `defish ls --unreadable` names none, all files \
     can be read, and are repaired as usual. Nobody can read or repair those that it names: keep the disks of the nodes that are away, \
-    and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away and their disks are lost, run `defish leave` \
-    for each of these nodes. If no node is away, some have started without their folder `files`: stop them, mount their disks, and start \
-    them. If the disks are lost, `defish ls --damaged` names the files: write them again. Before you delete one, see \"Damaged files\" \
-    in crates/defish/RESCUE.md";
+    and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away and their disks are lost, run \
+    `defish leave` for each of these nodes. If no node is away, some have started without their folder `files`: stop them, mount their \
+    disks, and start them. If the disks are lost, `defish ls --damaged` names the files: write them again. Before you delete one, see \
+    \"Damaged files\" in crates/defish/RESCUE.md";
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
