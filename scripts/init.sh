@@ -94,10 +94,7 @@ send() { # SIGNAL PID
 }
 
 end_timer() { # PID
-  if [ -n "$1" ]; then
-    send KILL "$1"
-    wait "$1" 2>/dev/null
-  fi
+  if [ -n "$1" ] && kill -s KILL "$1" 2>/dev/null; then wait "$1" 2>/dev/null; fi
 }
 
 seconds() { printf '%d.%03d' $(($1 / 1000)) $(($1 % 1000)); } # of milliseconds
@@ -131,18 +128,28 @@ start_node() {
 #
 # `wait -n` alone is not enough: bash forgets a child that was killed as soon as it has printed so, which may
 # be just before `wait -n` begins. So the children are looked at each time, and the tick bounds that one gap.
+#
+# If a signal interrupts `wait` just as a child ends, bash can lose that end: it lists the child as running for ever, and `wait` for it
+# would hang. So the system is asked, too. The exit code of such a child is not known, and counts as 1.
 await_child() {
-  local pid running
+  local pid running gone
   ended='' code=0
   while :; do
     if [ $terminated != $announced ]; then
       announced=yes
       say "asked to stop: raft first, it has $RAFT_GRACE_S s to hand over"
     fi
+    gone=' '
+    for pid in $member $state_machine $raft $back_off $deadline $speaker; do kill -0 "$pid" || gone+="$pid "; done
     running=" $(jobs -rp | tr '\n' ' ')"
     for pid in $member $state_machine $raft $back_off $deadline $speaker; do
       case $running in
-      *" $pid "*) ;;
+      *" $pid "*)
+        if [[ $gone == *" $pid "* ]]; then
+          ended=$pid code=1
+          return
+        fi
+        ;;
       *)
         ended=$pid
         wait "$pid"
@@ -151,7 +158,7 @@ await_child() {
         ;;
       esac
     done
-    if [ -z "$tick" ] || [ "${running#* "$tick" }" = "$running" ]; then
+    if [ -z "$tick" ] || ! kill -0 "$tick"; then
       sleep $TICK_S &
       tick=$!
     fi
