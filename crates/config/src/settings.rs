@@ -125,7 +125,7 @@ settings! {
     data_dir: PathBuf = "DataDir", PathBuf::from("/data"), "path", any;
     /// What people call this node, unique in the cluster; `raft-client leader` prints it.
     name: String = "Name", host_name(), "text", node_name;
-    /// The rack or room of this node. Votes, and the copies of the file store, are spread over the zones, so that the cluster survives the loss of one.
+    /// The rack or room of this node. Votes, and the copies of the file store, are spread over the zones. To survive the loss of a zone, a cluster needs three.
     zone: String = "Zone", String::new(), "text", zone_name;
     /// The address that every listener binds: `0.0.0.0` is all of IPv4, `::` all of IPv6 and IPv4. When it is a single one, outgoing connections leave from it too.
     bind_ip: IpAddr = "BindIp", IpAddr::V4(Ipv4Addr::UNSPECIFIED), "IP", bind_ip;

@@ -164,7 +164,7 @@ impl Reader {
         if !variable.starts_with("LEEKY_") {
             return;
         }
-        // A node that has always started with `LEEKY_ROLE` or `LEEKY_ZONES` must still start. It gets a remark.
+        // The releases have no key `Zone`, and start with variables such as `LEEKY_ROLE` or `LEEKY_ZONES`. So these get only a remark.
         let keys = KEYS.iter().filter(|key| key.name != "Zone");
         let names: Vec<String> = keys.map(Key::environment).collect();
         let near = nearest(variable, names.iter().map(String::as_str));

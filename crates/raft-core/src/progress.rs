@@ -66,7 +66,7 @@ pub(crate) struct Progress {
 struct Steadiness {
     since: Time,
     until: Time,
-    /// The end of the leader's log at `until`. The time grows when the peer has stored that entry.
+    /// The leader's last index at `until`. The leader moves `until` forward only when the peer has stored that entry.
     owed: Index,
 }
 

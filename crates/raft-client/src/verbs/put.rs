@@ -16,7 +16,7 @@ use crate::ClientError;
 /// have to keep it with the result.
 const SET: &[u8] = b"Success!";
 
-/// Of a longer value from standard input, a terminal is shown only the size.
+/// If a value from standard input is longer than this, the client prints only its size to a terminal.
 const SHOWN_BYTES_MAX: usize = 4096;
 
 /// Sets a key of the key-value store to a value

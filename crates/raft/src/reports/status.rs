@@ -207,7 +207,7 @@ fn votes_in_one_zone(
     configuration: &Configuration,
     inspection: &Inspection,
 ) -> Option<String> {
-    // A new leader does not know the zones of nodes that are away. So they never count, and all leaders say the same.
+    // A new leader does not know the zones of nodes that are away. So no leader counts these nodes, and all give the same warning.
     let is_there =
         |it: &PeerView| inspection.now.since(it.last_contact) < shared.config.dead_server_timeout;
     let peers = inspection.peers.iter().filter(|(_, peer)| is_there(peer));
