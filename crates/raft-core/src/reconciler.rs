@@ -137,6 +137,12 @@ impl View<'_> {
     fn hears(&self, node: NodeId) -> bool {
         node == self.leader || self.nodes.get(&node).is_some_and(|node| node.answers(self))
     }
+
+    /// Whether the node is the leader, or is steady now: see [`NodeView::steady_for`].
+    fn is_steady(&self, node: NodeId) -> bool {
+        let measured = self.nodes.get(&node);
+        node == self.leader || measured.is_some_and(|it| !it.steady_for.is_zero())
+    }
 }
 
 /// The configuration to come.
@@ -518,7 +524,8 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
 /// The leader keeps its vote. `None` if no vote moves.
 ///
 /// Only this plan takes votes from nodes that work. A change whose new voters store nothing is never committed, and stops all writes. So
-/// the plan waits until all voters answer, asks more of a spare than other plans do, and moves only a minority of the votes at once.
+/// the plan waits until all voters answer, and asks more of a spare than other plans do. It moves only so many votes at once that the
+/// steady voters that stay are a majority by themselves.
 fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     let old_voters = &view.configuration.voters;
     let is_known = |voter: &NodeId| view.hears(*voter) && view.zone_of(*voter) != NO_ZONE;
@@ -530,11 +537,11 @@ fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     }
     let options = view.options;
     let long = (options.elect_timeout_max * STEADY_TIMEOUTS).min(options.dead_server_timeout);
-    let is_steady = |spare: &NodeId| {
+    let is_proven = |spare: &NodeId| {
         let measured = view.nodes.get(spare);
         measured.is_some_and(|it| it.steady_for >= long && it.zone != NO_ZONE)
     };
-    let mut spares = BTreeSet::from_iter(ready_learners(view).into_iter().filter(is_steady));
+    let mut spares = BTreeSet::from_iter(ready_learners(view).into_iter().filter(is_proven));
     let minority = old_voters.len() / 2;
     // The voters after each move.
     let mut steps = Vec::new();
@@ -551,7 +558,8 @@ fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     {
         return None;
     }
-    steps.truncate(minority);
+    let is_steady = |it: &&NodeId| view.is_steady(**it);
+    steps.retain(|voters| voters.intersection(old_voters).filter(is_steady).count() > minority);
     let reason = format!("{} vote(s) moved to other zones", steps.len());
     Some(Plan {
         voters: steps.pop()?,
@@ -568,9 +576,8 @@ fn best_move(
 ) -> Option<(NodeId, NodeId)> {
     let votes = |node: &NodeId| view.votes_in_zone_of(*node, voters);
     let spare = spares.iter().copied().min_by_key(votes)?;
-    // In a zone, a voter that is not healthy loses its vote first.
-    let is_sick = |node: &NodeId| view.nodes.get(node).is_some_and(|it| !it.healthy);
     let followers = voters.iter().copied().filter(|voter| *voter != view.leader);
-    let voter = followers.max_by_key(|voter| (votes(voter), is_sick(voter)))?;
+    // In a zone, a voter that is not steady loses its vote first.
+    let voter = followers.max_by_key(|voter| (votes(voter), !view.is_steady(*voter)))?;
     (votes(&voter) >= votes(&spare) + 2).then_some((voter, spare))
 }

@@ -682,8 +682,28 @@ fn a_vote_moves_only_between_nodes_that_answer_and_have_zones() {
 fn a_sick_voter_is_the_first_of_its_zone_to_lose_its_vote() {
     for (sick, well) in [(2, 3), (3, 2)] {
         let mut scene = zoned("aaabbc", 5);
-        scene.nodes.get_mut(&node(sick)).unwrap().healthy = false;
+        scene.nodes.get_mut(&node(sick)).unwrap().steady_for = Duration::ZERO;
         assert_eq!(scene.plan().unwrap().voters, set([1, well, 4, 5, 6]));
+    }
+}
+
+/// Rule: votes follow zones. The disk of a spare may hang unseen while nothing is written. Then the voters that stay must commit.
+#[test]
+fn the_steady_voters_that_stay_are_a_majority() {
+    for (zones, voters, sick, moved) in [
+        ("aabc", 3, &[3][..], 0),
+        ("aaaabbcc", 5, &[], 2),
+        ("aaaabbcc", 5, &[5], 1),
+        ("aaaabbcc", 5, &[4, 5], 1),
+        ("aaabbc", 5, &[4, 5], 0),
+    ] {
+        let mut scene = zoned(zones, voters);
+        for sick in sick {
+            scene.nodes.get_mut(&node(*sick)).unwrap().steady_for = Duration::ZERO;
+        }
+        let new_voters = scene.plan().map_or(set([]), |it| it.voters);
+        let count = new_voters.difference(&scene.configuration.voters).count();
+        assert_eq!(count, moved, "{zones}, sick: {sick:?}");
     }
 }
 
