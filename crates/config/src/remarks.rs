@@ -6,8 +6,15 @@ use crate::settings::{Config, KEYS};
 const OF_SERVICES: [&str; 4] = ["_SERVICE_HOST", "_SERVICE_PORT", "_TCP", "_UDP"];
 
 impl Config {
-    /// A sentence for each thing that a person has probably not meant. `variables`: the names of all variables that have a value.
-    pub fn remarks(&self, variables: &[String]) -> Vec<String> {
+    /// A sentence for each thing that a person has probably not meant, here or in the environment of this process.
+    pub fn remarks(&self) -> Vec<String> {
+        let variables = std::env::vars_os().filter(|(_, value)| !value.is_empty());
+        let names = variables.map(|(name, _)| name.display().to_string());
+        self.remarks_with(&Vec::from_iter(names))
+    }
+
+    /// `variables`: the names of all variables that have a value.
+    fn remarks_with(&self, variables: &[String]) -> Vec<String> {
         let mut remarks = Vec::new();
         let ignored = variables.iter().filter(|it| is_ignored(it, variables));
         let ignored = Vec::from_iter(ignored.map(|it| without_value(it)));
@@ -60,13 +67,13 @@ mod tests {
             "LEEKY_PORT_6004_TCP_ADDR",
         ];
         let others = others.map(String::from);
-        assert_eq!(Config::default().remarks(&others), [""; 0]);
+        assert_eq!(Config::default().remarks_with(&others), [""; 0]);
         for wrong in ["leeky_voters", "LEEKY_BIND_ADDRESS", " LEEKY_VOTERS"] {
-            let remarks = Config::default().remarks(&[&others[..], &[wrong.into()]].concat());
+            let remarks = Config::default().remarks_with(&[&others[..], &[wrong.into()]].concat());
             let list = format!("[{wrong:?}]");
             assert!(remarks.concat().contains(&list), "{remarks:?}");
         }
-        let remarks = Config::default().remarks(&["LEEKY_JOIN_TOKEN:secret".into()]);
+        let remarks = Config::default().remarks_with(&["LEEKY_JOIN_TOKEN:secret".into()]);
         assert!(remarks[0].contains("[\"LEEKY_JOIN_TOKEN\"]"), "{remarks:?}");
     }
 
@@ -77,7 +84,7 @@ mod tests {
                 data_dir: path.into(),
                 ..Config::default()
             };
-            assert_eq!(config.remarks(&[]).len(), count, "{path:?}");
+            assert_eq!(config.remarks_with(&[]).len(), count, "{path:?}");
         }
     }
 }

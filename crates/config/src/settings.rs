@@ -210,7 +210,7 @@ settings! {
     max_waiting_bytes: usize = "MaxWaitingBytes", 64 * MIB, "bytes", between(KIB, 4096 * MIB);
     /// How much of the log's end is kept in memory, for followers that lag a little.
     log_cache_bytes: usize = "LogCacheBytes", 64 * MIB, "bytes", between(KIB, 65_536 * MIB);
-    /// The size of one file of the log. Larger values than an eighth of MaxLogBytes are reduced to that.
+    /// The size of one file of the log. It must be at most half of MaxLogBytes, and the node uses at most an eighth.
     segment_bytes: u64 = "SegmentBytes", 16 * MIB as u64, "bytes", between(64 * KIB as u64, 4 * GIB);
     /// A snapshot is taken when the log has grown by this, and by the size of the last snapshot. It is taken earlier if MaxLogBytes or the disk leaves less than four times that room.
     snapshot_bytes: u64 = "SnapshotBytes", 64 * MIB as u64, "bytes", between(64 * KIB as u64, 1024 * GIB);

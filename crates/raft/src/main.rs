@@ -46,12 +46,8 @@ fn main() -> ExitCode {
         let command = Command::parse();
         let config = command.configuration.load();
         let config = config.map_err(|errors| (FAILED, errors.to_string()))?;
-        let variables = std::env::vars_os().filter(|(_, value)| !value.is_empty());
-        let variables = variables.map(|(name, _)| name.display().to_string());
-        for remark in config.remarks(&Vec::from_iter(variables)) {
-            output::complain(remark);
-        }
         if command.configuration.check_config {
+            config.remarks().into_iter().for_each(output::complain);
             // A reader that closes the output, such as `head`, is not an error.
             let _ = writeln!(io::stdout(), "{}", config.describe());
             return Ok(());

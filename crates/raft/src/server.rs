@@ -106,6 +106,9 @@ fn signals() -> anyhow::Result<impl Future<Output = ()>> {
 /// The daemon could not start; the error is one sentence for a person.
 pub fn run(config: Config) -> anyhow::Result<Ending> {
     let level = logging::start(&config)?;
+    for remark in config.remarks() {
+        tracing::warn!("{remark}");
+    }
     let data = config.data_dir.display();
     match config::keep_private(&config.data_dir) {
         Ok(None) => {}
