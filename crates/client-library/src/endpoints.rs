@@ -48,7 +48,7 @@ impl FromStr for Endpoint {
         let text = text.trim();
         let plain = text.trim_prefix("http://");
         let (host, port) = host_and_port(plain.trim_end_matches('/')).ok_or_else(|| {
-            let sentence = "is no endpoint: write host, host:port, or [IPv6]:port";
+            let sentence = "is no endpoint: write host, host:port, or [IPv6]:port, with commas between several";
             ClientError::Usage(format!("{text:?} {sentence}"))
         })?;
         Ok(Self { host, port })

@@ -351,7 +351,8 @@ impl Lock {
 
 /// A time as the key-value store reads it.
 fn milliseconds(time: Duration) -> OsString {
-    format!("{}ms", time.as_millis()).into()
+    // The store refuses 0.
+    format!("{}ms", time.as_millis().max(1)).into()
 }
 
 /// Reads the token in the answer to a LOCK or RENEW. [`ClientError::Rejected`] has the sentence of a refusal.

@@ -34,7 +34,9 @@ pub struct Put {
     /// One word
     key: OsString,
 
-    /// Takes the value from standard input, byte for byte. The answer repeats it, on a terminal only a short text: add >/dev/null for a secret
+    /// Takes the value from standard input, byte for byte
+    ///
+    /// The answer repeats the value, so add >/dev/null for a secret. On a terminal, it gives only the size of a long or binary value.
     #[arg(long, conflicts_with = "value")]
     stdin: bool,
 
@@ -75,8 +77,8 @@ impl Put {
         // The bytes of a file would fill the terminal, and could be commands for it.
         let is_text = |it: &str| it.chars().all(|it| !it.is_control() || it.is_whitespace());
         let is_short_text =
-            value.len() <= SHOWN_BYTES_MAX && str::from_utf8(value).is_ok_and(is_text);
-        match self.stdin && is_for_terminal && !is_short_text {
+            || value.len() <= SHOWN_BYTES_MAX && str::from_utf8(value).is_ok_and(is_text);
+        match self.stdin && is_for_terminal && !is_short_text() {
             true => [set, format!("\" to {} bytes", value.len()).into()].concat(),
             false => [&set[..], b"\" to: \"", value, b"\""].concat(),
         }
