@@ -66,6 +66,12 @@ pub fn run(config: Config, pace: Pace) -> Result<()> {
         LogFormat::Human => output::start(&level, lines),
         LogFormat::Json => output::start(&level, lines.json()),
     }?;
+    let (entry_bytes, needed) = (config.max_entry_bytes, Config::default().max_entry_bytes);
+    if entry_bytes < needed {
+        tracing::warn!(
+            "MaxEntryBytes is {entry_bytes}, so uploads, repairs or the start of the store may fail. Raise it to {needed} on all nodes"
+        );
+    }
     let start = |mut threads: Builder| threads.enable_all().build().context("cannot start threads");
     let for_machine = start(Builder::new_current_thread())?;
     let for_files = start(runtime_for_files())?;

@@ -88,6 +88,10 @@ impl Options {
             !self.key.is_empty() && !self.secret.is_empty(),
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: defish keys create me --role admin prints both"
         );
+        ensure!(
+            self.key.bytes().all(|it| it.is_ascii_graphic()),
+            "AWS_ACCESS_KEY_ID has a space, or a character that is not ASCII, and no request was sent: copy it again"
+        );
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(CONNECT_DEADLINE));
@@ -328,6 +332,20 @@ mod tests {
             authority: String::new(),
         };
         options.open().unwrap()
+    }
+
+    #[test]
+    fn a_key_that_was_copied_with_other_characters_is_named() {
+        for key in ["\u{201c}id\u{201d}", "id\u{200b}x", "i d"] {
+            let options = Options {
+                endpoint: "http://127.0.0.1:6006".into(),
+                key: key.into(),
+                secret: "secret".into(),
+                authority: String::new(),
+            };
+            let error = options.open().err().unwrap().to_string();
+            assert!(error.starts_with("AWS_ACCESS_KEY_ID has"), "{error}");
+        }
     }
 
     #[cfg(target_os = "linux")]
