@@ -19,6 +19,7 @@ mod replication;
 mod request;
 mod service;
 mod settings;
+mod spelling;
 mod storing;
 mod unsupported;
 mod uploads;

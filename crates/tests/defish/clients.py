@@ -480,6 +480,18 @@ def answer_to(method, address, headers=(), data=b""):
     return connection.getresponse()
 
 
+def spelling():
+    """Some libraries know the names of headers only as Amazon writes them."""
+    kept = ["Cache-Control", "Content-Disposition", "Content-Encoding", "Content-Language", "Content-Type", "Expires", "x-amz-meta-who"]
+    signer = S3SigV4QueryAuth(boto3.Session().get_credentials(), "s3", "us-east-1")
+    sent = dict.fromkeys(kept, "text")
+    stored = answer_to("PUT", presign(signer, "PUT", "/one/spelt", sent), sent, b"meow")
+    assert {"Content-Length", "Date", "ETag"} <= set(stored.headers.keys()), stored.headers
+    got = answer_to("GET", presign(signer, "GET", "/one/spelt"), {"Range": "bytes=1-"})
+    assert {*kept, "Accept-Ranges", "Content-Length", "Content-Range", "ETag", "Last-Modified"} <= set(got.headers.keys()), got.headers
+    assert "StartAfter" not in one.list_objects_v2(Bucket="one")
+
+
 def signed_headers():
     key = boto3.Session().get_credentials()
     version_2, version_4 = HmacV1QueryAuth(key), S3SigV4QueryAuth(key, "s3", "us-east-1")
@@ -792,6 +804,6 @@ def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=()
 
 one.create_bucket(Bucket="one")
 operations = (files, chunks, conditions, races, listings, uploads, checksums, addresses, signed_headers, answers_to_uploads)
-for part in (*operations, access_lists, refusals, forms, old_signatures, narrow_grants):
+for part in (*operations, access_lists, refusals, forms, old_signatures, narrow_grants, spelling):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -98,7 +98,9 @@ impl Node {
                 true => xml.add("Prefix", prefix),
                 false => xml.add("Prefix", encoded(request, prefix)),
             }
-            xml.add(marker_tag, encoded(request, after));
+            if marker_tag != "StartAfter" || request.has(marker_param) {
+                xml.add(marker_tag, encoded(request, after));
+            }
             xml.add(limit_tag, most);
             xml.add("IsTruncated", page.more);
             xml.add_if_any("Delimiter", &encoded(request, request.param("delimiter")));

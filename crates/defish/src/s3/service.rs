@@ -21,7 +21,7 @@ use s3s::{S3ErrorCode, S3Result, s3_error};
 
 use super::headers::{begins_with, set};
 use super::request::{BUFFER_TURNS, split_path, wait_in};
-use super::{REGION, conditions::only_condition};
+use super::{REGION, conditions::only_condition, spelling::spell_as_amazon};
 use super::{chunks::cut_chunks, storing::body_broke_off, version_2};
 use super::{form_fields, forms, presigned::restore_signed_headers};
 use crate::{locked, node::Node, page};
@@ -75,6 +75,7 @@ impl Service {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
+        spell_as_amazon(&mut response);
         response
     }
 
