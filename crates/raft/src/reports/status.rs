@@ -248,11 +248,9 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     let Some((entry_date_ms, majority_clock_ms)) = inspection.date_ms else {
         return Vec::new();
     };
-    // 0 means that the voter has not reported its clock.
-    let is_off =
-        |shown_ms: u64| shown_ms != 0 && shown_ms.abs_diff(majority_clock_ms) > CLOCK_OFF_MS;
-    let clocks = inspection.clocks_ms.iter();
-    let wrong = clocks.filter(|(_, shown_ms)| is_off(**shown_ms));
+    let clocks = &inspection.clocks_ms;
+    let wrong = clocks.iter();
+    let wrong = wrong.filter(|(_, shown_ms)| is_wrong(**shown_ms, majority_clock_ms, clocks));
     let mut sentences: Vec<String> = wrong
         .map(|(node, shown_ms)| {
             let (name, shown) = (shared.reference(*node).name, wire::date(*shown_ms));
@@ -275,6 +273,14 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     sentences
 }
 
+/// Whether a clock is far from the log's, and from those of most voters. The log alone is not enough: it cannot follow the clocks while
+/// nothing can be written. A clock that shows 0 was not reported.
+fn is_wrong(shown_ms: u64, by_log_ms: u64, of_voters: &BTreeMap<NodeId, u64>) -> bool {
+    let is_near = |other_ms: &&u64| other_ms.abs_diff(shown_ms) <= CLOCK_OFF_MS;
+    let is_usual = of_voters.values().filter(is_near).count() > of_voters.len() / 2;
+    shown_ms != 0 && !is_near(&&by_log_ms) && !is_usual
+}
+
 fn role(role: RoleName) -> &'static str {
     match role {
         RoleName::Follower => "follower",
@@ -287,6 +293,23 @@ fn role(role: RoleName) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clocks_that_agree_are_not_blamed_for_a_log_that_is_behind() {
+        // In hours: the log, the clock of each voter (0: not known), and those that are wrong.
+        for (log, clocks, wrong) in [
+            (5, [5, 5, 9], &[9][..]),
+            (5, [1, 5, 9], &[1, 9]),
+            (5, [0, 5, 9], &[9]),
+            (4, [5, 5, 5], &[]),
+            (4, [5, 5, 9], &[9]),
+        ] {
+            let in_ms = |hours: u64| hours * 3_600_000;
+            let of_voters = (0..).map(NodeId).zip(clocks.map(in_ms)).collect();
+            let is_named = |it: &u64| is_wrong(in_ms(*it), in_ms(log), &of_voters);
+            assert_eq!(Vec::from_iter(clocks.into_iter().filter(is_named)), wrong);
+        }
+    }
 
     #[test]
     fn a_zone_with_most_voters_is_named_only_where_that_can_be_avoided() {
