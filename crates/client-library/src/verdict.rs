@@ -38,6 +38,12 @@ const LAST_RESORT: &str =
 /// What a person can do when a node does not serve. Its status has the symptom, and only its log has what its program has said.
 const READ_ITS_LOG: &str = "if this lasts, read the log of that node";
 
+/// `raft-client leave` does not look at files, and may take out their only holder.
+const FILES_FIRST: &str = ". Before that, let other nodes take over the files: defish leave NODE";
+
+/// The default of `MinVoters`. A cluster with so many voters lets one leave only if a spare takes its vote.
+const MIN_VOTERS: usize = 3;
+
 /// How many members without a vote are named, and how many commands one sentence has.
 const NAMED_MAX: usize = 5;
 
@@ -355,7 +361,7 @@ impl<'a> ClusterView<'a> {
             } else if missing.status.standing == "voter" {
                 dead_voters.push(node);
             } else {
-                let leave = self.leave_commands(&[node]);
+                let leave = self.leave_commands(&[node]) + self.files_first();
                 dead_learners.push(Trouble {
                     what: format!("{name} does not answer, and has no vote"),
                     advice: format!("if it does not come back, take it out with {leave}"),
@@ -390,7 +396,10 @@ impl<'a> ClusterView<'a> {
             "only {} runs, and new writes are on its disk alone",
             display_name(last.node)
         );
-        let advice = "start the other nodes. If one node is what you want, take them out with raft-client leave";
+        let advice = format!(
+            "start the other nodes. If one node is what you want, take them out with raft-client leave{}",
+            self.files_first()
+        );
         (away.len() >= 2 && self.has_majority()).then(|| rated(State::Look, what, advice))
     }
 
@@ -408,8 +417,16 @@ impl<'a> ClusterView<'a> {
         let replaced = listed(replaced.map(|node| display_name(node)).collect());
         let advice = match self.has_majority() {
             true => {
-                let leave = self.leave_commands(dead);
-                format!("start {them} again, or take {them} out for good with {leave}")
+                let (leave, files) = (self.leave_commands(dead), self.files_first());
+                let is_spare = |it: &NodeView| it.lives && it.status.standing == "learner";
+                let needs_spare =
+                    self.voters().count() <= MIN_VOTERS && !self.nodes.iter().any(is_spare);
+                let when = if needs_spare {
+                    " after you have added a node"
+                } else {
+                    ""
+                };
+                format!("start {them} again, or take {them} out for good with {leave}{when}{files}")
             }
             false if replaced.is_empty() => format!("start {them} again{LAST_RESORT}"),
             false => format!(
@@ -515,6 +532,15 @@ impl<'a> ClusterView<'a> {
             rated(State::Look, what, "give each a Name of its own")
         };
         shared.map(trouble).collect()
+    }
+
+    /// What follows the advice to take a node out: [`FILES_FIRST`] in a file store, and otherwise nothing.
+    fn files_first(&self) -> &'static str {
+        let is_file_store = |it: &&StatusReply| it.state_machine.starts_with("defish ");
+        match self.answers.iter().any(is_file_store) {
+            true => FILES_FIRST,
+            false => "",
+        }
     }
 
     /// The commands that take these nodes out of the cluster. Each names its node so that no other one is meant that any answer
@@ -1189,6 +1215,30 @@ mod tests {
             remains.to_string().ends_with("raft-client leave n4"),
             "{remains}"
         );
+    }
+
+    #[test]
+    fn the_advice_to_take_a_node_out_says_what_must_come_first() {
+        // The nodes, how many of them vote, the program, and the end of the advice about the dead third node.
+        for (nodes, voters, program, end) in [
+            (3, 3, "store 1", "leave n3 after you have added a node"),
+            (4, 3, "store 1", "leave n3"),
+            (5, 5, "store 1", "leave n3"),
+            (5, 5, "defish 1", FILES_FIRST),
+            (3, 1, "defish 1", FILES_FIRST),
+        ] {
+            let mut answers = cluster(nodes);
+            kill(&mut answers, 3);
+            for answer in &mut answers {
+                answer.state_machine = program.to_owned();
+                for spare in &mut answer.nodes[voters..] {
+                    spare.standing = "learner".to_owned();
+                }
+            }
+            let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
+            let trouble = verdict.troubles.iter().chain(&verdict.remains).next();
+            assert!(trouble.unwrap().advice.ends_with(end), "{verdict:?}");
+        }
     }
 
     #[test]

@@ -12,6 +12,8 @@ use client_library::names::{display_name, short_id};
 ///
 /// The node stays out of the cluster. To bring it back as a new node, remove the file that its status names. A node that was
 /// being removed already can join again when it starts.
+///
+/// In a file store, run `defish leave` first: this command does not look at files.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
