@@ -65,6 +65,9 @@ pub const SKIPPED_UPLOADS: usize = 100_000;
 /// A page of parts ends when it has so many bytes.
 pub const PAGE_BYTES: usize = 4 << 20;
 
+/// `MaxEntryBytes` must be at least this, which is its default. The reports of repairs and the lists of parts are entries, too.
+pub const ENTRY_BYTES: usize = 4 << 20;
+
 /// The most buckets, since one answer lists them all.
 pub const BUCKETS: usize = 10_000;
 

@@ -78,6 +78,12 @@ fn run(line: CommandLine) -> anyhow::Result<()> {
         return verbs::run(verb);
     }
     let config = line.arguments.load().map_err(|it| anyhow!("{it}"))?;
+    let (entry_bytes, needed) = (config.max_entry_bytes, defish_core::limits::ENTRY_BYTES);
+    anyhow::ensure!(
+        entry_bytes >= needed,
+        "MaxEntryBytes is {entry_bytes}, and the file store needs {needed} for its lists of parts. It has not started: raise that \
+         setting on all nodes"
+    );
     if line.arguments.check_config {
         // A reader that closes the output, such as `head`, is not an error.
         let _ = writeln!(io::stdout(), "{}", config.describe());

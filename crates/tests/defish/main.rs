@@ -36,6 +36,21 @@ use cluster::Process;
 use files::{Files, SOON, have_copies};
 use wire::raft::NodeStatus;
 
+/// Otherwise `status` would say that all is well.
+#[test]
+fn a_store_that_cannot_serve_ends_before_it_opens_its_state() {
+    let mut cluster = Files::new(2).cluster;
+    let _taken = std::net::TcpListener::bind((cluster.node(1).ip, 6006)).unwrap();
+    cluster.set_for(2, "LEEKY_MAX_ENTRY_BYTES", "1048576");
+    for (node, reason) in [(1, "cannot listen on"), (2, "MaxEntryBytes is 1048576")] {
+        cluster.start_process(node, Process::StateMachine);
+        assert!(!cluster.exited(node, Process::StateMachine, SOON).success());
+        let log = cluster.log(node, Process::StateMachine);
+        assert!(log.contains(reason), "{log}");
+        assert!(!cluster.data(node).join("state-machine").exists());
+    }
+}
+
 #[test]
 fn a_file_is_read_from_every_node_and_outlives_one() {
     let mut files = Files::started(3);
