@@ -39,7 +39,7 @@ const LAST_RESORT: &str =
 const READ_ITS_LOG: &str = "if this lasts, read the log of that node";
 
 /// `raft-client leave` does not look at files, and may take out their only holder.
-const FILES_FIRST: &str = ". Before that, let other nodes take over the files: defish leave NODE";
+const FILES_FIRST: &str = ". In a file store, run defish leave NODE before raft-client leave, and go on only if it succeeds";
 
 /// The default of `MinVoters`. A cluster with so many voters lets one leave only if a spare takes its vote.
 const MIN_VOTERS: usize = 3;
@@ -396,10 +396,13 @@ impl<'a> ClusterView<'a> {
             "only {} runs, and new writes are on its disk alone",
             display_name(last.node)
         );
-        let advice = format!(
-            "start the other nodes. If one node is what you want, take them out with raft-client leave{}",
-            self.files_first()
-        );
+        let advice = match self.is_file_store() {
+            // The others may have the only copies of files.
+            true => "start the other nodes",
+            false => {
+                "start the other nodes. If one node is what you want, take them out with raft-client leave"
+            }
+        };
         (away.len() >= 2 && self.has_majority()).then(|| rated(State::Look, what, advice))
     }
 
@@ -421,12 +424,14 @@ impl<'a> ClusterView<'a> {
                 let is_spare = |it: &NodeView| it.lives && it.status.standing == "learner";
                 let needs_spare =
                     self.voters().count() <= MIN_VOTERS && !self.nodes.iter().any(is_spare);
-                let when = if needs_spare {
-                    " after you have added a node"
+                let spare = if needs_spare {
+                    ". If that is refused, add a node first"
                 } else {
                     ""
                 };
-                format!("start {them} again, or take {them} out for good with {leave}{when}{files}")
+                format!(
+                    "start {them} again, or take {them} out for good with {leave}{spare}{files}"
+                )
             }
             false if replaced.is_empty() => format!("start {them} again{LAST_RESORT}"),
             false => format!(
@@ -534,12 +539,17 @@ impl<'a> ClusterView<'a> {
         shared.map(trouble).collect()
     }
 
-    /// What follows the advice to take a node out: [`FILES_FIRST`] in a file store, and otherwise nothing.
+    fn is_file_store(&self) -> bool {
+        let mut answers = self.answers.iter();
+        answers.any(|it| it.state_machine.starts_with("defish "))
+    }
+
+    /// What follows the advice to take a node out.
     fn files_first(&self) -> &'static str {
-        let is_file_store = |it: &&StatusReply| it.state_machine.starts_with("defish ");
-        match self.answers.iter().any(is_file_store) {
-            true => FILES_FIRST,
-            false => "",
+        if self.is_file_store() {
+            FILES_FIRST
+        } else {
+            ""
         }
     }
 
@@ -1221,7 +1231,12 @@ mod tests {
     fn the_advice_to_take_a_node_out_says_what_must_come_first() {
         // The nodes, how many of them vote, the program, and the end of the advice about the dead third node.
         for (nodes, voters, program, end) in [
-            (3, 3, "store 1", "leave n3 after you have added a node"),
+            (
+                3,
+                3,
+                "store 1",
+                "leave n3. If that is refused, add a node first",
+            ),
             (4, 3, "store 1", "leave n3"),
             (5, 5, "store 1", "leave n3"),
             (5, 5, "defish 1", FILES_FIRST),

@@ -543,7 +543,7 @@ fn the_operator_hears_what_to_do_when_a_node_dies_while_another_one_leaves() {
     let status = files.says(1, &["status"]);
     assert!(status.contains("`defish leave n3 --undo`"), "{status}");
     let of_log = files.cluster.says(&["status"]);
-    assert!(of_log.contains("files: defish leave NODE"), "{of_log}");
+    assert!(of_log.contains("run defish leave NODE before"), "{of_log}");
 
     let mut leave = files.command(1, &["leave", "n3"]);
     let mut leave = Running(leave.stderr(Stdio::piped()).spawn().unwrap());
