@@ -451,6 +451,15 @@ fn no_key_is_made_for_a_bucket_without_a_name() {
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
     }
     assert!(!files.says(1, &["keys", "list"]).contains("anna"));
+    // A name that may be misspelt gets only a warning.
+    let warns = || {
+        let made = files.run(1, &["keys", "create", "anna", "--bucket", "photos"]);
+        assert!(made.status.success(), "{made:?}");
+        made.stderr.starts_with(b"There is no bucket photos")
+    };
+    assert!(warns());
+    files.says(1, &["put", "/dev/null", "photos/empty"]);
+    assert!(!warns());
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! `defish keys`
 
-use std::io::{Write as _, stdout};
+use std::io::{Write as _, stderr, stdout};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use clap::{Subcommand, ValueEnum};
 use defish_core::limits::BUCKET_NAMES;
-use defish_core::model::{Key, Keys, Order, Question, Reply, Role, Stores};
+use defish_core::model::{Key, Keys, Order, Question, Reply, Role, Stores, Why};
 use rand::distr::{Alphanumeric, SampleString as _};
 
 use crate::index::IndexClient;
@@ -59,6 +59,15 @@ fn bucket_name(name: &str) -> Result<String, &'static str> {
 pub async fn run(mut index: IndexClient, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Create { name, role, bucket } => {
+            if let Some(bucket) = &bucket
+                && let Err(error) = index.find(bucket, "").await
+                && error.is(Why::NoSuchBucket)
+            {
+                let _ = writeln!(
+                    stderr(),
+                    "There is no bucket {bucket} yet. The key is made all the same"
+                );
+            }
             let random = |length| Alphanumeric.sample_string(&mut rand::rng(), length);
             let key = Key {
                 id: random(ID_LENGTH).to_uppercase(),
