@@ -81,8 +81,7 @@ fn run(line: CommandLine) -> anyhow::Result<()> {
     let (entry_bytes, needed) = (config.max_entry_bytes, defish_core::limits::ENTRY_BYTES);
     anyhow::ensure!(
         entry_bytes >= needed,
-        "MaxEntryBytes is {entry_bytes}, and the file store needs {needed} for its lists of parts. It has not started: raise that \
-         setting on all nodes"
+        "MaxEntryBytes is {entry_bytes}, and the file store needs at least {needed}. Raise it on all nodes"
     );
     if line.arguments.check_config {
         // A reader that closes the output, such as `head`, is not an error.

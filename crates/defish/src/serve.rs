@@ -14,7 +14,7 @@ use defish_core::{Defish, keeper::Pace, limits::RECORDS};
 use raft_client::Credentials;
 use state_machine_sdk::stored::{Reader, Stored};
 use state_machine_sdk::{Limits, Listen, serve, termination};
-use tokio::net::TcpSocket;
+use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use wire::{raft::NodeReference, task::spawn_blocking};
@@ -25,9 +25,6 @@ use crate::{disk, disk::Disk, node::Node, port::open_port, secure::Security};
 
 /// The port for S3, and for other stores.
 pub const PORT: u16 = 6006;
-
-/// So many new connections may wait until the port accepts them.
-const BACKLOG: u32 = 1024;
 
 /// How often `raft` is asked whether it has a cluster by now.
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
@@ -90,9 +87,13 @@ fn runtime_for_files() -> Builder {
 /// the background repair (`serve_files`) on the runtime `for_files`. Returns at a termination signal, or when either side ends.
 async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()> {
     let mut termination = Box::pin(termination().context("cannot listen to signals")?);
-    // This comes before the state machine serves. Otherwise each failing start would look like a good one to `status`.
+    // The port opens much later. If it failed only then, `status` would say OK for a moment after each start.
     let address = SocketAddr::new(config.bind_ip, PORT);
-    let reserved = reserve(address).with_context(|| format!("cannot listen on {address}"))?;
+    if let Err(error) = TcpListener::bind(address).await
+        && error.kind() == io::ErrorKind::AddrInUse
+    {
+        anyhow::bail!("cannot listen on {address}: {error}");
+    }
     let socket = config.state_machine_socket.as_deref();
     let listen = Listen::at(config.bind_ip, config.state_machine_port, socket);
     // A batch may have one entry of the largest size in addition to its usual size.
@@ -113,8 +114,8 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
          needs a new cluster, with other data directories"
     );
     let stopping = watch::Sender::new(false);
-    let files = serve_files(config, reserved, state.reader(), pace, stopping.clone());
-    let mut files_task = for_files.spawn(files);
+    let mut files_task =
+        for_files.spawn(serve_files(config, state.reader(), pace, stopping.clone()));
     // Stays `Ok` after a signal. If the task ends first, this gets its error (inner) or its panic (outer).
     let mut files_result = Ok(Ok(()));
     let shutdown = async {
@@ -134,24 +135,12 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
     files_result?
 }
 
-/// Takes an address for this process. Callers are refused until the socket listens.
-fn reserve(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket)
-}
-
 /// Runs the file side of a node. It opens the *store* (the folder of file bytes), waits until Raft has a cluster, and registers the
 /// store in the file index. Then it serves S3 clients and other nodes on one port, renews the TLS certificate, and repairs missing
 /// copies (the *keeper*). `state` reads this process's copy of the index. When `stopping` becomes true, it closes the port, and
 /// returns after the last open request.
 async fn serve_files(
     config: Config,
-    reserved: TcpSocket,
     state: Reader,
     pace: Pace,
     stopping: watch::Sender<bool>,
@@ -184,8 +173,8 @@ async fn serve_files(
     let register = || index.append(Order::StoreStarted(registration.clone()));
     let started: Started = expect_kind(until_answered(register).await?)?;
     // From now on other stores call, and would take this one for dead if the port were closed.
-    let address = reserved.local_addr()?;
-    let listener = reserved.listen(BACKLOG);
+    let address = SocketAddr::new(config.bind_ip, PORT);
+    let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     // The mark comes first. Otherwise another cluster could take the parts that come back for its own garbage, and delete them.
     let marking = disk.run(move |it| Ok(it.start_in_cluster(&cluster)));

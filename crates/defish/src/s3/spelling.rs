@@ -17,8 +17,8 @@ const EXAMPLE: &str = "GET / HTTP/1.1\r\nAccept-Ranges:\r\nCache-Control:\r\nCon
     Content-Encoding:\r\nContent-Language:\r\nContent-Length: 0\r\nContent-Range:\r\nContent-Type:\r\nDate:\r\nETag:\r\nExpires:\r\n\
     Last-Modified:\r\nLocation:\r\n\r\n";
 
-/// The HTTP library takes the spelling for a response only from a request that it has read, as a proxy needs it. So it reads [`EXAMPLE`],
-/// from memory.
+/// The HTTP library takes the spelling for a response only from a request that it has read: that feature is meant for proxies. So it
+/// reads [`EXAMPLE`] once, from memory.
 static SPELLING: LazyLock<Extensions> = LazyLock::new(|| {
     let spelling = OnceLock::new();
     let keep = service_fn(|request: Request<_>| {
