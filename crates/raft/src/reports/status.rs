@@ -217,8 +217,8 @@ fn votes_in_one_zone(
     let crowded = majority_in_one_zone(&configuration.voters, &zones.collect())?;
     Some(format!(
         "most of the voters are in the same zone, or have no Zone: {}. If they fail together, the cluster stops. Votes move by \
-         themselves to spares of other zones. If this lasts for a minute, give each node a Zone, or add a node to another zone: see \
-         \"Zones\" in scripts/README.md",
+         themselves to spares of other zones. If this lasts for a minute, give each node a Zone, or add a node to another zone. A voter \
+         that is not well can delay this, too: see \"Zones\" in scripts/README.md",
         shared.names_of(&crowded)
     ))
 }
