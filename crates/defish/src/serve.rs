@@ -87,7 +87,8 @@ fn runtime_for_files() -> Builder {
 /// the background repair (`serve_files`) on the runtime `for_files`. Returns at a termination signal, or when either side ends.
 async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()> {
     let mut termination = Box::pin(termination().context("cannot listen to signals")?);
-    // The port opens much later. If it failed only then, `status` would say OK for a moment after each start.
+    // Tests now whether the port is free. `serve_files` opens it only after the state machine serves. If the process failed only then,
+    // `status` would say OK for a moment after each start.
     let address = SocketAddr::new(config.bind_ip, PORT);
     if let Err(error) = TcpListener::bind(address).await
         && error.kind() == io::ErrorKind::AddrInUse

@@ -524,8 +524,8 @@ fn make_room(view: &View<'_>, plan: &mut Plan) {
 /// The leader keeps its vote. `None` if no vote moves.
 ///
 /// Only this plan takes votes from nodes that work. A change whose new voters store nothing is never committed, and stops all writes. So
-/// the plan waits until all voters answer, and asks more of a spare than other plans do. It moves only so many votes at once that the
-/// steady voters that stay are a majority by themselves.
+/// the plan waits until all voters answer, and asks more of a spare than other plans do. In each change, most of the voters must be
+/// steady and keep their votes: they can then commit without the spares.
 fn plan_spreading(view: &View<'_>) -> Option<Plan> {
     let old_voters = &view.configuration.voters;
     let is_known = |voter: &NodeId| view.hears(*voter) && view.zone_of(*voter) != NO_ZONE;

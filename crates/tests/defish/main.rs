@@ -36,7 +36,7 @@ use cluster::Process;
 use files::{Files, SOON, have_copies};
 use wire::raft::NodeStatus;
 
-/// Otherwise `status` would say that all is well.
+/// If the store failed later, `status` would say OK while no node serves S3.
 #[test]
 fn a_store_that_cannot_serve_ends_before_it_opens_its_state() {
     let mut cluster = Files::new(2).cluster;

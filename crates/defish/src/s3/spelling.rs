@@ -28,7 +28,7 @@ static SPELLING: LazyLock<Extensions> = LazyLock::new(|| {
     let socket = TokioIo::new(tokio::io::join(EXAMPLE.as_bytes(), Vec::new()));
     let mut server = Builder::new();
     server.preserve_header_case(true);
-    // Memory never makes it wait, unless Tokio wants the present task to give way to others.
+    // One poll is enough, because the request is in memory. `unconstrained` keeps Tokio from pausing the task in that poll.
     tokio::task::unconstrained(server.serve_connection(socket, keep)).now_or_never();
     spelling.into_inner().unwrap_or_default()
 });

@@ -273,8 +273,8 @@ fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
     sentences
 }
 
-/// Whether a clock is far from the log's, and from those of most voters. The log alone is not enough: it cannot follow the clocks while
-/// nothing can be written. A clock that shows 0 was not reported.
+/// Whether a clock is far from the date of the log, and no majority of the voters agrees with it. The first alone proves nothing: while
+/// the leader cannot write, the date of the log falls behind all clocks. 0 means that the voter has not reported its clock.
 fn is_wrong(shown_ms: u64, by_log_ms: u64, of_voters: &BTreeMap<NodeId, u64>) -> bool {
     let is_near = |other_ms: &&u64| other_ms.abs_diff(shown_ms) <= CLOCK_OFF_MS;
     let is_usual = of_voters.values().filter(is_near).count() > of_voters.len() / 2;
