@@ -137,6 +137,7 @@ fn a_hand_over_fails_if_a_node_other_than_the_named_one_takes_over() {
 /// A leader takes no writes during a hand-over, so it must not begin one that cannot succeed.
 #[test]
 fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
+    const REASON: &str = "did not start a hand-over";
     for lacks_entries in [true, false] {
         let mut cluster = Cluster::new(3);
         cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "600000");
@@ -149,6 +150,10 @@ fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
             cluster.put(leader, "PUT a b").unwrap().index,
         );
         cluster.wait_for_applied(&[1, 2, 3], index, SOON);
+        let to_dead = wire::raft::TransferLeadershipRequest {
+            to: cluster.status(dead).unwrap().node.unwrap().node_id,
+            ..Default::default()
+        };
         cluster.kill(dead);
         if lacks_entries {
             cluster.put(leader, "PUT c d").unwrap();
@@ -159,15 +164,25 @@ fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
             });
         }
         let (name, before) = (format!("n{dead}"), cluster.log(leader, Process::Raft).len());
-        let failed = cluster.raft_client(&["transfer", &name]);
-        assert_eq!(failed.status.code(), Some(9), "{failed:?}");
+        // On a busy machine, the time of the client can end before the leader has said why.
+        cluster.eventually("the client hears the reason", 3 * SOON, |it| {
+            let failed = it.raft_client(&["transfer", &name]);
+            assert_eq!(failed.status.code(), Some(9), "{failed:?}");
+            String::from_utf8_lossy(&failed.stderr).find(REASON)
+        });
+        // A follower asks the leader again after the first refusal. Within this time, it gets no second answer.
+        let follower = dead % 3 + 1;
+        cluster.eventually("a follower passes the reason on", 3 * SOON, |it| {
+            let mut request = tonic::Request::new(to_dead.clone());
+            request.set_timeout(Duration::from_millis(2800));
+            let failed = it.block_on(it.client(follower).transfer_leadership(request));
+            failed.unwrap_err().message().find(REASON)
+        });
         let log = &cluster.log(leader, Process::Raft)[before..];
         assert!(
             !log.contains(&format!("handing leadership to {name}")),
             "{log}"
         );
-        let said = String::from_utf8_lossy(&failed.stderr);
-        assert!(said.contains("did not start a hand-over"), "{said}");
     }
 }
 

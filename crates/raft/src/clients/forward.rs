@@ -62,12 +62,14 @@ pub enum IfBroken {
 }
 
 /// Why a call is to be repeated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Retry {
     /// The leader did nothing.
     Untouched,
     /// The leader may have received the call.
     MaybeSent,
+    /// The leader has answered, with this sentence, that it does not know the outcome.
+    InDoubt(String),
 }
 
 /// A leader that is called may answer this much later than the deadline that it was given.
@@ -212,7 +214,7 @@ impl Forwarder {
     }
 
     /// A call that was forwarded to `leader` has failed with `status`. Decides whether to retry: `Untouched` means that the leader did
-    /// nothing, `MaybeSent` that it may have executed the call.
+    /// nothing; otherwise it may have executed the call.
     ///
     /// A status with an [`ErrorKind`] is an answer from the leader's address. One without one means that the `connection` broke.
     ///
@@ -254,7 +256,7 @@ impl Forwarder {
             Some(ErrorKind::OutcomeUnknown)
                 if if_broken != IfBroken::NoRetry && Instant::now() + FORWARD_RETRY < deadline =>
             {
-                return Ok(Retry::MaybeSent);
+                return Ok(Retry::InDoubt(status.message().to_owned()));
             }
             Some(_) => return Err(status),
             None if status.code() == Code::Unimplemented => {

@@ -486,13 +486,16 @@ impl ClientService {
         }
     }
 
-    fn no_answer<T>(&self, sent: bool) -> Result<T, Status> {
+    fn no_answer<T>(&self, sent: bool, leaders_reason: Option<String>) -> Result<T, Status> {
         if sent {
-            return self.refuse(
-                ErrorKind::OutcomeUnknown,
-                "the request was sent to a leader that did not answer: it may or may not have been \
-                 carried out",
-            );
+            let sentence = "the request was sent to a leader that did not answer: it may or may not have been carried out";
+            let sentence = match leaders_reason {
+                Some(reason) => {
+                    format!("{sentence}. Its answer to an earlier attempt was: {reason}")
+                }
+                None => sentence.to_owned(),
+            };
+            return self.refuse(ErrorKind::OutcomeUnknown, &sentence);
         }
         self.refuse(
             ErrorKind::NoLeader,
@@ -584,6 +587,8 @@ impl ClientService {
         let (forwarder, deadline) = (&self.forwarder, admitted.deadline);
         // Whether an attempt without an answer may have taken effect. That does not matter for a `Harmless` request.
         let mut maybe_sent = false;
+        // The deadline often cuts off the last attempt. The client then gets the reason that the leader gave for an earlier one.
+        let mut leaders_reason = None;
         let last_result = loop {
             let leader = match forwarder.route(admitted.is_forwarded, deadline).await {
                 Ok(Route::Here) => match run_here().await {
@@ -620,13 +625,16 @@ impl ClientService {
                 Ok(Ok(reply)) => break Ok(reply),
                 // This attempt has failed, but another one is allowed.
                 Ok(Err(retry)) => {
-                    maybe_sent |= retry == Retry::MaybeSent && if_broken != IfBroken::Harmless;
+                    maybe_sent |= retry != Retry::Untouched && if_broken != IfBroken::Harmless;
+                    if let Retry::InDoubt(reason) = retry {
+                        leaders_reason = Some(reason);
+                    }
                 }
                 // A final error: no retry.
                 Err(status) => break Err(status),
             }
             if Instant::now() >= deadline {
-                break self.no_answer(maybe_sent);
+                break self.no_answer(maybe_sent, leaders_reason);
             }
         };
         // With `maybe_sent`, any error becomes "outcome unknown": the client must not believe that nothing was done.
