@@ -333,8 +333,8 @@ impl<'a> ClusterView<'a> {
         let stores = if names.len() == 1 { "stores" } else { "store" };
         let names = listed(names);
         let what = format!("no write can count on {names}, which {stores} no new entries");
-        let advice = "look at its alarms and its log, and at those of the leader. If streams time out there, check the MTU. \
-                      Until it stores them, restart no other node";
+        let advice = "look at its alarms and its log, and at those of the leader. Its disk may be full. If streams time out \
+                      there, check the MTU. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 
