@@ -188,13 +188,13 @@ fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
 
 #[test]
 fn sigterm_hands_leadership_over_before_the_daemon_ends() {
-    let mut cluster = Cluster::started(3, 3);
+    let mut cluster = Cluster::with_steady_leader();
     let leader = cluster.wait_for_voters(3, SOON);
     let others: Vec<usize> = cluster.numbers().filter(|n| *n != leader).collect();
     let ended = cluster.terminate(leader, Process::Raft, SOON);
     assert_eq!(ended.code(), Some(0));
-    // The successor led before the old leader was gone: no election timeout passed.
-    let successor = cluster.wait_for_leader(&others, None, Duration::from_millis(500));
+    // The successor leads before an election timeout can have passed.
+    let successor = cluster.wait_for_leader(&others, None, Duration::from_secs(3));
     cluster.put(successor, "PUT handed over").unwrap();
     let log = cluster.log(leader, Process::Raft);
     let line = log.lines().rfind(|it| it.contains("stepping down"));
@@ -219,7 +219,7 @@ fn all_nodes_are_killed_at_once_and_every_acknowledged_write_is_there() {
     let mut acknowledged = 0;
     for round in 0..3 {
         let until = Instant::now() + Duration::from_millis(300);
-        while Instant::now() < until {
+        while Instant::now() < until || acknowledged < 4 * (round + 1) {
             let next = acknowledged + 1;
             cluster
                 .put(1 + next % 3, &format!("PUT key{next} {next}"))

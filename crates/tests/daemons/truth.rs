@@ -22,7 +22,10 @@ fn kind(status: &tonic::Status) -> ErrorKind {
 fn that_nothing_was_appended_is_never_said_after_an_attempt_that_may_have_been() {
     let mut cluster = Cluster::new(3);
     cluster.set("LEEKY_LOG_LEVEL", "debug");
-    cluster.start_all();
+    // The follower must still believe in its leader when the entry arrives, and must have given it up before the entry's time ends.
+    cluster.set("LEEKY_ELECT_TIMEOUT_MIN", "2500");
+    cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "3000");
+    let mut cluster = cluster.running(3);
     let leader = cluster.wait_for_voters(3, SOON);
     let mut others = cluster.numbers().filter(|node| *node != leader);
     let (follower, other) = (others.next().unwrap(), others.next().unwrap());

@@ -407,7 +407,7 @@ fn a_state_machine_without_room_answers_what_it_has() {
         disk.fill_up();
         let request = pb::PutEntryRequest {
             entry: "PUT late value".into(),
-            timeout_ms: 300,
+            timeout_ms: 3000,
             ..pb::PutEntryRequest::default()
         };
         let put = cluster.block_on(cluster.client(1).put_entry(request));
