@@ -31,7 +31,7 @@ pub fn program(name: &str) -> PathBuf {
             return;
         }
         let built = Command::new(env!("CARGO"))
-            .args(["build", "--release", "--bins"])
+            .args(["build", "--release", "--workspace", "--bins"])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
             .status();
         let built = built.expect("cargo starts");

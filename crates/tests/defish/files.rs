@@ -28,7 +28,7 @@ pub fn defish() -> PathBuf {
     BUILT.call_once(|| {
         if !program.exists() {
             let built = Command::new(env!("CARGO"))
-                .args(["build", "--release", "--bin", "defish"])
+                .args(["build", "--release", "--workspace", "--bin", "defish"])
                 .status();
             assert!(built.unwrap().success(), "defish could not be built");
         }
