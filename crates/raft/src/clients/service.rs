@@ -491,7 +491,7 @@ impl ClientService {
             let sentence = "the request was sent to a leader that did not answer: it may or may not have been carried out";
             let sentence = match leaders_reason {
                 Some(reason) => {
-                    format!("{sentence}. Its answer to an earlier attempt was: {reason}")
+                    format!("{sentence}. A leader's answer to an earlier attempt was: {reason}")
                 }
                 None => sentence.to_owned(),
             };
