@@ -164,13 +164,13 @@ fn no_hand_over_begins_to_a_node_that_is_silent_or_lacks_entries() {
             });
         }
         let (name, before) = (format!("n{dead}"), cluster.log(leader, Process::Raft).len());
-        // On a busy machine, the time of the client can end before the leader has said why.
+        // On a busy machine, the client can time out before the leader has given its reason.
         cluster.eventually("the client hears the reason", 3 * SOON, |it| {
             let failed = it.raft_client(&["transfer", &name]);
             assert_eq!(failed.status.code(), Some(9), "{failed:?}");
             String::from_utf8_lossy(&failed.stderr).find(REASON)
         });
-        // A follower asks the leader again after the first refusal. Within this time, it gets no second answer.
+        // The leader refuses after 1.5 s, and the follower asks again. The timeout below ends before the second refusal.
         let follower = dead % 3 + 1;
         cluster.eventually("a follower passes the reason on", 3 * SOON, |it| {
             let mut request = tonic::Request::new(to_dead.clone());

@@ -22,7 +22,7 @@ fn kind(status: &tonic::Status) -> ErrorKind {
 fn that_nothing_was_appended_is_never_said_after_an_attempt_that_may_have_been() {
     let mut cluster = Cluster::new(3);
     cluster.set("LEEKY_LOG_LEVEL", "debug");
-    // The follower must still believe in its leader when the entry arrives, and must have given it up before the entry's time ends.
+    // The follower's election timeout must end after the put has arrived, and before the put's own timeout of 4 s.
     cluster.set("LEEKY_ELECT_TIMEOUT_MIN", "2500");
     cluster.set("LEEKY_ELECT_TIMEOUT_MAX", "3000");
     let mut cluster = cluster.running(3);
