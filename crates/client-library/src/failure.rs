@@ -134,6 +134,8 @@ impl CallFailure {
             Code::OutOfRange if !sentence.ends_with(&format!(" {REPLY_BYTES_MAX} bytes")) => {
                 Self::of_kind(ErrorKind::TooLarge, sentence)
             }
+            // The timeout of `wire::with_timeout` has ended.
+            Code::Cancelled if sentence == tonic::TimeoutExpired(()).to_string() => Self::Silent,
             // The server does not understand the call: it is another program, or a daemon that is too old.
             Code::Unimplemented | Code::InvalidArgument | Code::Unauthenticated => {
                 Self::NoRaftDaemon(sentence)

@@ -16,6 +16,7 @@ use wire::raft::{
     SetDateRequest, SkipReply, SkipRequest, SnapshotPart, TokensReply, TokensRequest,
     TransferLeadershipReply, TransferLeadershipRequest,
 };
+use wire::with_timeout;
 
 /// The largest message that a client sends, in bytes. It is larger than `MaxEntryBytes`, so that the daemon, which
 /// knows that limit, refuses an entry that is too large.
@@ -246,7 +247,7 @@ pub(crate) async fn exchange(
             Reply::Query(reply.into_inner())
         }
         Request::TransferLeadership { to } => {
-            let message = TransferLeadershipRequest { to, forwarded };
+            let message = with_timeout(TransferLeadershipRequest { to, forwarded }, time_left);
             Reply::TransferLeadership(raft.transfer_leadership(message).await?.into_inner())
         }
         Request::Leave { node_id } => {
@@ -256,6 +257,7 @@ pub(crate) async fn exchange(
                 // An operator removes the node, so it must not rejoin by itself.
                 stay_out: true,
             };
+            let message = with_timeout(message, time_left);
             Reply::Leave(raft.leave(message).await?.into_inner())
         }
         Request::Skip { index } => {

@@ -37,7 +37,7 @@ pub use local::{await_address, cannot_listen, has_address, is_local, own_places}
 mod many_requests;
 
 mod patience;
-pub use patience::{patience, patience_ms};
+pub use patience::{patience, patience_ms, with_timeout};
 
 mod process_group;
 pub use process_group::{ProcessGroup, explain_start};

@@ -24,6 +24,13 @@ pub fn patience(headers: &MetadataMap) -> Option<Duration> {
     Some(given - (given / MARGIN_PART).min(MARGIN_MAX))
 }
 
+/// A request that tells the node how long its caller waits. This is for messages that have no field `timeout_ms`.
+pub fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
 /// [`patience`] in milliseconds, as requests have it in `timeout_ms`; 0: the caller has given no deadline.
 pub fn patience_ms(headers: &MetadataMap) -> u32 {
     let ms = patience(headers).map_or(0, |it| it.as_millis().max(1));

@@ -841,7 +841,10 @@ impl ClientService {
         let node = node.map_or(self.shared.id, NodeId);
         // Name the node before forwarding. Otherwise the leader would take an empty id to mean itself.
         request.node_id = wire::id_bytes(node.0);
-        let forward = |mut raft: Calls, request| async move { raft.leave(request).await };
+        let forward = |mut raft: Calls, request| async move {
+            let left = deadline.saturating_duration_since(Instant::now());
+            raft.leave(wire::with_timeout(request, left)).await
+        };
         // The last closure runs if this node leads. Otherwise the request is forwarded.
         self.at_leader(&admitted, &request, IfBroken::Retry, forward, || async {
             let stay_out = request.stay_out;
