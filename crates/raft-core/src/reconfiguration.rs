@@ -30,8 +30,8 @@ use crate::reconciler::{
 /// How many requests to leave or to stop may wait. The next one is refused.
 pub const MAX_WAITING_REQUESTS: usize = 1024;
 
-/// A leave that was not possible for this long is void. Nodes and people wait longer than this for the answer,
-/// so none of them ends without having heard that it stays in the configuration.
+/// A leave that was not possible for this long is void. A node that leaves on SIGTERM waits 5 s longer than
+/// this. So it hears whether it stays in the configuration, unless its request needed more than those 5 s to arrive.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(15);
 
 const BUDGET_PERIOD: Duration = Duration::from_secs(3600);

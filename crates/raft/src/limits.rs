@@ -376,6 +376,9 @@ pub const STOP_GRACE: Duration = Duration::from_secs(20);
 /// A daemon that leaves the cluster on SIGTERM waits for so long for the leader's decision (rule: graceful leave).
 pub const LEAVE_DEADLINE: Duration = Duration::from_secs(20);
 
+/// If that leave fails, the daemon announces its stop. Both together take at most so long: scripts/init.sh kills it after 25 s.
+pub const LEAVE_AND_STOP_DEADLINE: Duration = Duration::from_secs(23);
+
 /// A daemon that ends waits so long for writes that are under way, and as long again for the last answers to leave.
 pub const LAST_ANSWERS: Duration = Duration::from_millis(50);
 

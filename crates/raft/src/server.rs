@@ -39,7 +39,9 @@ use crate::cluster::membership::{self, MemberView};
 use crate::cluster::newcomers;
 use crate::cluster::other_clusters;
 use crate::cluster::recovery;
-use crate::limits::{FAREWELL, INBOX, LEAVE_DEADLINE, MAX_MESSAGE_BYTES, WITNESS_INTERVAL};
+use crate::limits::{
+    FAREWELL, INBOX, LEAVE_AND_STOP_DEADLINE, LEAVE_DEADLINE, MAX_MESSAGE_BYTES, WITNESS_INTERVAL,
+};
 use crate::locked;
 use crate::logging::{self, LevelHandle};
 use crate::node::directory::{self, Directory, Opened};
@@ -472,6 +474,7 @@ impl Daemon {
     /// daemon ends.
     async fn stop(&self) -> Ending {
         say!(info, "SELF", "stopping");
+        let deadline = Instant::now() + LEAVE_AND_STOP_DEADLINE;
         self.clients.prepare_to_stop();
         // From now on no leader transfers its leadership to this node (rule: graceful leave).
         self.shared.send_to_core(Input::Stopping).await;
@@ -480,7 +483,7 @@ impl Daemon {
         has_left |= matches!(*self.shared.ending.borrow(), Some(Ending::Retired(_)));
         // The node stays a member. Announce the stop, and wait until the cluster is ready for it.
         if !has_left && self.shared.cluster_id().is_some() {
-            let sentence = stopping::tell_leader(&self.shared).await;
+            let sentence = stopping::tell_leader(&self.shared, deadline).await;
             say!(info, "SELF", "stop: {sentence}");
         }
         // Tells the other tasks to finish.
@@ -510,22 +513,27 @@ impl Daemon {
         }
         // A request without a node id means this node.
         let request = pb::LeaveRequest::default();
-        // Uses the handler for an operator's `leave` request, which forwards it to the leader. `None`: the default timeout. The future
-        // is large, and is boxed so that it does not enlarge the futures of all callers.
-        let leaving = Box::pin(self.clients.take_out(Role::Admin, request, None));
-        match tokio::time::timeout(LEAVE_DEADLINE, leaving).await {
-            Ok(Ok(reply)) => {
+        // Uses the handler for an operator's `leave` request, which forwards it to the leader. The future is large, and is boxed so that
+        // it does not enlarge the futures of all callers.
+        let leaving = self
+            .clients
+            .take_out(Role::Admin, request, Some(LEAVE_DEADLINE));
+        match Box::pin(leaving).await {
+            Ok(reply) => {
                 let reply = reply.into_inner();
                 say!(info, "SELF", "leave: {}", reply.sentence);
                 reply.removed
             }
-            Ok(Err(status)) => {
+            Err(status) => {
                 let reason = status.message();
-                say!(warn, "SELF", "not removed, stays a voter: {reason}");
-                false
-            }
-            Err(_) => {
-                say!(warn, "SELF", "not removed in time, stays a voter");
+                match wire::status::detail_of(&status).map(|it| it.kind()) {
+                    Some(pb::ErrorKind::OutcomeUnknown) => say!(
+                        warn,
+                        "SELF",
+                        "not removed in time, and may yet be: {reason}"
+                    ),
+                    _ => say!(warn, "SELF", "not removed, stays a voter: {reason}"),
+                }
                 false
             }
         }

@@ -249,6 +249,26 @@ fn a_node_that_waits_says_for_whom() {
     });
 }
 
+/// A node must answer before its caller gives up. Otherwise the caller cannot know that nothing was done.
+#[test]
+fn without_a_leader_a_leave_and_a_hand_over_say_so() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_LEAVE_ON_TERMINATE", "true");
+    let mut cluster = cluster.running(3);
+    cluster.kill(2);
+    cluster.kill(3);
+    for verb in ["leave", "transfer"] {
+        cluster.eventually(&format!("{verb} finds no leader"), CHANGES, |it| {
+            let failed = it.raft_client(&["--timeout", "2s", verb, "n2"]);
+            (failed.status.code() == Some(4)).then_some(())
+        });
+    }
+    let ended = cluster.terminate(1, Process::Raft, Duration::from_secs(60));
+    assert_eq!(ended.code(), Some(0));
+    let log = cluster.log(1, Process::Raft);
+    assert!(log.contains("stays a voter: no leader is known"), "{log}");
+}
+
 #[test]
 fn sigterm_with_leave_on_terminate_leaves_above_min_voters_and_stays_below() {
     let mut cluster = Cluster::new(5);

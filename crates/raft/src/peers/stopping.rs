@@ -20,10 +20,10 @@ use crate::shared::DaemonState;
 use crate::shared::inbox::Ask;
 
 /// Called during a graceful shutdown. Tells the leader that this node is about to stop, and waits until the cluster is ready for that,
-/// but no longer than [`STOP_GRACE`]. After an error or a change of the leader it asks again. Returns a text for the log: the leader's
-/// decision, or why there is none.
-pub async fn tell_leader(shared: &DaemonState) -> String {
-    let deadline = Instant::now() + STOP_GRACE;
+/// but no longer than [`STOP_GRACE`], and not beyond `deadline`. After an error or a change of the leader it asks again. Returns a text for
+/// the log: the leader's decision, or why there is none.
+pub async fn tell_leader(shared: &DaemonState, deadline: Instant) -> String {
+    let deadline = deadline.min(Instant::now() + STOP_GRACE);
     // Long enough for a running election to finish. If there is no leader after that, give up.
     let election_wait = shared.config.elect_timeout_max * 2;
     let mut core = shared.core.subscribe();
