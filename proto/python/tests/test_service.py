@@ -895,3 +895,14 @@ def test_a_query_is_not_run_after_its_caller_has_gone(make, monkeypatch):
         daemon.service.Query(call, context)
     daemon.ask(b"in time")
     assert queries == [b"in time"]
+
+
+def test_a_batch_that_waits_for_a_slow_query_is_refused_before_the_daemon_blames_it(make, monkeypatch):
+    daemon = make()
+    daemon.shake_hands()
+    acquire = Mock(return_value=False)
+    monkeypatch.setattr(daemon.service, "_turn", Mock(acquire=acquire))
+    context = Mock(peer=lambda: "unix:", abort=Mock(side_effect=grpc.RpcError))
+    with pytest.raises(grpc.RpcError):
+        daemon.service.Execute(wire.message("state_machine.v1.ExecuteRequest")(epoch=daemon.epoch), context)
+    assert acquire.call_args.kwargs["timeout"] <= 5, "the daemon gives the whole call 10 s"

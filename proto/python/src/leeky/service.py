@@ -34,6 +34,9 @@ PROTOCOL = 1
 #: How long a call waits for the one before it.
 TURN_SECONDS = 10.0
 
+#: How long a batch waits. After 10 s the daemon would suspect the entries, so this process answers ``BUSY`` earlier.
+BATCH_TURN_SECONDS = 5.0
+
 #: Calls at the same time: the stream of batches, a snapshot in each direction, and queries. The others wait.
 CALLS_MAX = 32
 
@@ -117,13 +120,13 @@ class Service:
     # ---- turns ----
 
     @contextmanager
-    def turn(self, context: Any, epoch: int | None = None) -> Iterator[Machine]:
+    def turn(self, context: Any, epoch: int | None = None, seconds: float = TURN_SECONDS) -> Iterator[Machine]:
         """One call at a time works with the state, and only in the latest epoch."""
         if context.peer() != self._near:
             if not _is_near(context.peer()):
                 refuse(context, _Code.PERMISSION_DENIED, "ELSEWHERE", "only the daemon of this machine is answered")
             self._near = context.peer()
-        if not self._turn.acquire(timeout=TURN_SECONDS):
+        if not self._turn.acquire(timeout=seconds):
             refuse(context, _Code.UNAVAILABLE, "BUSY", "still busy with the call before this one: try again later")
         try:
             if epoch is not None and epoch != self.epoch:
@@ -179,7 +182,7 @@ class Service:
             )
 
     def Execute(self, call: Any, context: Any) -> Any:
-        with self.turn(context, call.epoch) as machine:
+        with self.turn(context, call.epoch, BATCH_TURN_SECONDS) as machine:
             entries = self._entries(call, context)
             known = [entry for entry in entries if entry.index <= machine.applied]
             outcomes = [self._recall(entry, context) for entry in known]
