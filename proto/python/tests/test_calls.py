@@ -246,6 +246,18 @@ def test_another_cluster_may_take_an_address_that_a_name_had():
     assert [ask.address for ask in cluster.asked[1:]] == ["n1:1", "new:1"]
 
 
+def test_a_last_attempt_without_an_answer_does_not_hide_the_reason_of_a_node():
+    cluster = Cluster(None, *[refusal("OUTCOME_UNKNOWN")] * 3, *[SILENT] * 99)
+    with pytest.raises(OutcomeUnknown, match="OUTCOME_UNKNOWN"):
+        cluster.put()
+    cluster = Cluster(*[refusal("NO_QUORUM")] * 3, *[SILENT] * 99)
+    with pytest.raises(NotWritten, match="NO_QUORUM"):
+        cluster.run(cluster.calls.query(b"x"))
+    cluster = Cluster(None, *[refusal("NO_LEADER")] * 3, *[SILENT] * 99)
+    with pytest.raises(OutcomeUnknown, match="no answer in time"):
+        cluster.put()
+
+
 def test_what_is_known_when_the_time_is_up():
     cluster = Cluster(None, *[SILENT] * 99)
     with pytest.raises(OutcomeUnknown, match="connected, but no answer in time"):

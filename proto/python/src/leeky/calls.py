@@ -313,9 +313,13 @@ class Calls:
                 if method != "PutEntry" and reply.leaves_doubt:
                     # What the node says behind its first sentence is about entries.
                     reply.reason = reply.reason.split(". ")[0]
-                heard[address] = reply
+                # A node's earlier reason says more than a timeout or a broken connection, so it stays. But it must not
+                # say that an entry was not written: this attempt may have written it.
+                said = heard.get(address, reply)
+                is_kept = reply.was_sent and said.kind and (said.leaves_doubt or method != "PutEntry")
+                heard[address] = said if is_kept else reply
                 if method == "PutEntry" and reply.leaves_doubt:
-                    doubt = f"{address}: {reply.reason}"
+                    doubt = f"{address}: {heard[address].reason}"
                 if reply.is_final:
                     raise _error({address: reply}, doubt)
                 leader = reply.detail.leader.address if reply.kind == "NOT_LEADER" else ""
