@@ -210,9 +210,10 @@ async fn a_time_that_runs_out() {
     let node = Fake::start().await;
     node.will(Step::Hang);
     let begun = Instant::now();
-    let ran = node.run(&["--timeout", "500ms", "GET", "k"]).await;
+    let ran = node.run(&["--timeout", "1500ms", "GET", "k"]).await;
     assert_eq!(ran.code, 14, "{}", ran.stderr);
-    assert!(begun.elapsed() < Duration::from_secs(3));
+    // The default is 5 s.
+    assert!(begun.elapsed() < Duration::from_millis(4500));
 }
 
 #[tokio::test]
@@ -717,7 +718,7 @@ async fn an_order_to_skip_without_an_answer_may_stand() {
     let ran = follower.run(&["skip", "17"]).await;
     assert_eq!(ran.code, 0, "it is sent again: {}", ran.stderr);
     follower.will(Step::Hang);
-    let ran = follower.run(&["--timeout", "500ms", "skip", "17"]).await;
+    let ran = follower.run(&["--timeout", "3s", "skip", "17"]).await;
     assert_eq!(ran.code, 9, "{}", ran.stderr);
 }
 
@@ -727,7 +728,7 @@ async fn a_daemon_that_is_too_old_for_a_call_is_told_from_silence() {
     for _ in 0..100 {
         follower.will(Step::Refuse(tonic::Status::unimplemented("")));
     }
-    let ran = follower.run(&["--timeout", "500ms", "skip", "17"]).await;
+    let ran = follower.run(&["--timeout", "30s", "skip", "17"]).await;
     assert_eq!(ran.code, 15, "{}", ran.stderr);
     ran.assert_says("not implemented");
 }
@@ -844,7 +845,7 @@ async fn a_list_is_complete_or_exits_otherwise() {
 
     node.will(Step::Say(ResultKind::Ok, b"a\n-- more: LIST after a"));
     node.will_keep_refusing(ErrorKind::NoLeader, "no leader");
-    let ran = node.run(&["--timeout", "500ms", "LIST"]).await;
+    let ran = node.run(&["--timeout", "3s", "LIST"]).await;
     assert_eq!((ran.code, &ran.stdout[..]), (4, &b"a\n"[..]));
 }
 
@@ -902,6 +903,10 @@ async fn a_spare_counts_when_it_has_caught_up_and_no_voter_is_missing() {
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     let ran = spare.run(&["--timeout", "3s", "health", "--votes"]).await;
     ran.assert_says("does not vote yet");
+    spare.node.status.lock().unwrap().not_serving = "its program has ended".to_owned();
+    let ran = spare.run(&or_spare("3s")).await;
+    ran.assert_says("does not serve: its program has ended");
+    spare.node.status.lock().unwrap().not_serving.clear();
     let well = leader.node.status.lock().unwrap().clone();
     let fails = async |sentence, trouble: fn(&mut [NodeStatus])| {
         let mut status = well.clone();

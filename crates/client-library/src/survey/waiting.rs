@@ -7,6 +7,7 @@ use wire::raft::StatusReply;
 
 use super::{Answers, LEADER_PAUSE, status_in};
 use crate::around::ROUNDS_MAX;
+use crate::basics::printable;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::names::display_name;
@@ -167,8 +168,12 @@ impl Answers {
             let node = answer.node.as_ref()?;
             let own = status_in(Some(answer), &node.node_id);
             let is_wanted = own.is_some_and(|it| wanted.contains(&&*it.standing));
-            let is_done = is_wanted && !answer.joint && answer.not_serving.is_empty();
-            (!is_done).then(|| format!("{} at {address} does not vote yet", display_name(node)))
+            let why = match answer.not_serving.as_str() {
+                _ if !is_wanted || answer.joint => "does not vote yet".to_owned(),
+                "" => return None,
+                reason => format!("does not serve: {}", printable(reason)),
+            };
+            Some(format!("{} at {address} {why}", display_name(node)))
         });
         unanswered.chain(unresolved).chain(answers).next()
     }
