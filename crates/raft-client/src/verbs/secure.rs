@@ -350,14 +350,19 @@ impl Init {
 /// The node must be able to read what is put into its data directory.
 fn check_owner(data: &Path) -> Result<(), ClientError> {
     let owner = std::fs::metadata(data).map(|about| about.uid());
+    let user = rustix::process::geteuid().as_raw();
     match owner {
-        Ok(owner) if owner != rustix::process::geteuid().as_raw() => {
-            Err(ClientError::InTheWay(format!(
-                "{} belongs to another user, and the node could not read the file. Run this as that user: sudo -u \
-                 '#{owner}' raft-client ...",
-                data.display()
-            )))
-        }
+        // A disk that was just mounted belongs to root, and a node seldom runs as root.
+        Ok(0) if user != 0 => Err(ClientError::InTheWay(format!(
+            "{0} belongs to another user, root, and nothing was written. If the node runs as root, run this with sudo. If it runs as \
+             you, first run: sudo chown {user} {0}",
+            data.display()
+        ))),
+        Ok(owner) if owner != user => Err(ClientError::InTheWay(format!(
+            "{} belongs to another user, and the node could not read the file. Run this as that user: sudo -u \
+             '#{owner}' raft-client ...",
+            data.display()
+        ))),
         // Whatever else is wrong shows when the file is written.
         _ => Ok(()),
     }
