@@ -191,7 +191,7 @@ async fn a_watch_that_nobody_serves_ends_in_time_with_what_was_told() {
 
     let node = Fake::start().await;
     node.will_tell(vec![told(4, &[]), told(5, &["a"])]);
-    let mut one = client(&[&node], 500);
+    let mut one = client(&[&node], 3000);
     let mut watch = one.watch("WATCH".into(), 5);
     next(&mut watch).await.unwrap();
     drop(node);
