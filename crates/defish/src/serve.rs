@@ -93,7 +93,9 @@ async fn serve_node(config: Config, pace: Pace, for_files: &Handle) -> Result<()
     if let Err(error) = TcpListener::bind(address).await
         && error.kind() == io::ErrorKind::AddrInUse
     {
-        anyhow::bail!("cannot listen on {address}: {error}");
+        anyhow::bail!(
+            "cannot listen on {address}: {error}. The file store has no other port: stop the program that has it"
+        );
     }
     let socket = config.state_machine_socket.as_deref();
     let listen = Listen::at(config.bind_ip, config.state_machine_port, socket);
