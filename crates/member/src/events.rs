@@ -127,6 +127,11 @@ impl EventLog {
                 "[MEMBER] [PAUSED] this process stood still for {late_ms} ms; it accuses nobody \
                  for what it missed"
             ),
+            // This is normal for a while after a node has taken a new id, so it does not count for the warning about refused packets.
+            // Nothing limits these lines, which only the level `debug` shows.
+            Event::OtherTarget { from, target } => {
+                debug!("[MEMBER] refused a packet from {from}: it is meant for node {target}");
+            }
             // All other events are about refused packets. Anybody can send such packets, so these lines are rate-limited.
             refusal => {
                 if self.may_write_refusal() {
@@ -166,9 +171,6 @@ impl EventLog {
                 "[MEMBER] refused a packet from {from}: it is of cluster {theirs}, this node is of \
                  cluster {ours}"
             ),
-            Event::OtherTarget { from, target } => {
-                debug!("[MEMBER] refused a packet from {from}: it is meant for node {target}");
-            }
             // The sender's count of starts (boot epoch) is lower than the one known for its node id.
             Event::StaleBoot { node_id, from } => info!(
                 "[MEMBER] [COLLISION] refused a packet from {from}: of an earlier boot of node \
