@@ -116,13 +116,13 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
     // No name has a zero byte. In a prefix, it would match the one that follows the name of an upload.
     let is_possible = !list.prefix.contains('\0');
     let most = RECORDS.min(if is_possible { list.most as usize } else { 0 });
-    let (mut page, mut from) = (Listing::default(), page_start(list, key_of));
+    let walk_from = |from: Bound<Vec<u8>>| keys.walk(from.as_ref().map(Vec::as_slice));
+    let (mut page, mut walk) = (Listing::default(), walk_from(page_start(list, key_of)));
     let (mut skipped, mut skipped_in_folders) = (0, 0);
     while most > 0
-        && let Some(key) = keys.next(from.as_ref().map(Vec::as_slice))
+        && let Some(key) = walk.next()
         && key.starts_with(&prefix)
     {
-        from = Bound::Excluded(key.to_vec());
         // `None` for an upload that is completed already.
         let file = listed_file(keys, key)?;
         let name = text(&key[name_begins..key.len() - suffix_bytes]);
@@ -146,7 +146,7 @@ fn list_names(keys: &dyn Keys, list: &List) -> IndexResult<Listing> {
         }
         if let Some(common) = common {
             // Skip all other names with this common prefix.
-            from = behind_all_with_prefix(key_of(common));
+            walk = walk_from(behind_all_with_prefix(key_of(common)));
             page.prefixes.push(common.to_owned());
             page.last = common.to_owned();
         } else if let Some(mut file) = file {

@@ -64,7 +64,6 @@ mod storage;
 mod timers;
 mod tree;
 
-use std::iter::successors;
 use std::ops::{Bound, RangeInclusive};
 use std::time::Duration;
 
@@ -96,8 +95,12 @@ pub trait Keys {
 
     /// All keys from here on, in order.
     fn walk<'k>(&'k self, from: Bound<&[u8]>) -> Box<dyn Iterator<Item = &'k [u8]> + 'k> {
-        let first = self.next(from);
-        Box::new(successors(first, |key| self.next(Bound::Excluded(key))))
+        let mut key = self.next(from);
+        let later = std::iter::from_fn(move || {
+            key = self.next(Bound::Excluded(key?));
+            key
+        });
+        Box::new(key.into_iter().chain(later))
     }
 
     /// The log time of this key's timer ([`Changes::set_timer`]).

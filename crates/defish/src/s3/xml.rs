@@ -96,6 +96,13 @@ impl Xml {
 impl fmt::Write for Xml {
     /// Adds text.
     fn write_str(&mut self, text: &str) -> fmt::Result {
+        // Most text needs no escapes, and a list has thousands of texts.
+        if !text
+            .bytes()
+            .any(|it| matches!(it, b'&' | b'<' | b'>' | b'\r'))
+        {
+            return self.0.write_str(text);
+        }
         for c in text.chars() {
             match c {
                 '&' => self.0.push_str("&amp;"),

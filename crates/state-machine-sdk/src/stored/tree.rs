@@ -1,6 +1,5 @@
 //! A sorted map for millions of keys with small values: a B-tree. A clone is cheap, and later changes do not change it.
 
-use std::iter::successors;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -36,8 +35,8 @@ impl<V> Default for Tree<V> {
 impl<V: Clone> Tree<V> {
     /// The value of a key.
     pub fn get(&self, key: &[u8]) -> Option<&V> {
-        let found = self.next(Bound::Included(key));
-        found.filter(|found| found.0 == key).map(|found| found.1)
+        let (leaf, index) = self.seek(Bound::Included(key))?;
+        (leaf.key(index) == key).then(|| &leaf.entries[index].1)
     }
 
     /// Sets the value of a key in this copy-on-write B-tree, or removes the key if `value` is `None`. Returns the previous value.
@@ -64,17 +63,24 @@ impl<V: Clone> Tree<V> {
         before
     }
 
-    /// The keys from this one on, in order.
+    /// The keys from this one on, in order. It searches the tree once for each leaf, and not before a key of that leaf is wanted.
     pub fn from<'t>(
         &'t self,
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&'t [u8], &'t V)> + use<'t, V> {
-        successors(self.next(from), move |before| {
-            self.next(Bound::Excluded(before.0))
+        let mut next = self.seek(from);
+        std::iter::from_fn(move || {
+            let (mut leaf, mut index) = next.take()?;
+            if index == leaf.entries.len() {
+                (leaf, index) = self.seek(Bound::Excluded(leaf.key(index - 1)))?;
+            }
+            next = Some((leaf, index + 1));
+            Some((leaf.key(index), &leaf.entries[index].1))
         })
     }
 
-    fn next(&self, from: Bound<&[u8]>) -> Option<(&[u8], &V)> {
+    /// The leaf with the first key from here on, and the index of that key in it.
+    fn seek(&self, from: Bound<&[u8]>) -> Option<(&Row<V>, usize)> {
         self.0.first_not(&|key: &[u8]| match from {
             Bound::Unbounded => false,
             Bound::Included(from) => key < from,
@@ -151,13 +157,13 @@ impl<V: Clone> Node<V> {
         }
     }
 
-    /// The first key for which `is_before` is false. It is true for all keys before that one, and for none after it.
-    fn first_not(&self, is_before: &impl Fn(&[u8]) -> bool) -> Option<(&[u8], &V)> {
+    /// The leaf and the index of the first key for which `is_before` is false. It is true for all keys before that one, and for none
+    /// after it.
+    fn first_not(&self, is_before: &impl Fn(&[u8]) -> bool) -> Option<(&Row<V>, usize)> {
         match self {
             Self::Leaf(keys) => {
                 let index = keys.partition_point(is_before);
-                let (_, value) = keys.entries.get(index)?;
-                Some((keys.key(index), value))
+                (index < keys.entries.len()).then_some((keys, index))
             }
             Self::Branch(children) => {
                 let index = children.partition_point(is_before).saturating_sub(1);

@@ -248,6 +248,10 @@ impl Keys for StoredState {
         keys_in(&self.entries, from).next().map(|(key, _)| key)
     }
 
+    fn walk<'k>(&'k self, from: Bound<&[u8]>) -> Box<dyn Iterator<Item = &'k [u8]> + 'k> {
+        Box::new(keys_in(&self.entries, from).map(|(key, _)| key))
+    }
+
     fn timer(&self, key: &[u8]) -> Option<Duration> {
         self.timers.of(key).map(Duration::from_millis)
     }
