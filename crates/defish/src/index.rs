@@ -1,25 +1,25 @@
 //! Asks and changes the index of files, which is in the log: as any other client, through the `raft` of this node.
 
+mod local;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use defish_core::limits::{PARTS, RECORDS, TICKETS};
 use defish_core::model::{
-    Command, Found, Holder, Ids, Key, ListParts, NotDone, Order, Part, Parts, Path, Query,
-    Question, Refusal, Reply, Store, Stores, UploadOf, UploadParts, Why,
+    Command, Found, Holder, Ids, Key, ListParts, Order, Part, Parts, Path, Query, Question,
+    Refusal, Reply, Store, Stores, UploadOf, UploadParts, Why,
 };
-use raft_client::{Client, ClientError, Credentials, Endpoint, Options, connect, parse_endpoints};
-use state_machine_sdk::stored::Reader;
-use tokio::sync::{Notify, mpsc, oneshot};
+use raft_client::{Client, ClientError, Credentials, Endpoint, Options, parse_endpoints};
+use tokio::sync::Notify;
 use tokio::time::timeout;
-use wire::calls::Calls;
-use wire::raft::raft_client::RaftClient;
-use wire::raft::{QueryRequest, ResultKind};
+use wire::raft::ResultKind;
 
+pub use self::local::{LocalState, PAGES_AT_ONCE};
 use crate::locked;
 
 /// How long one call to the index may take.
@@ -42,12 +42,6 @@ const RENEWAL: Duration = Duration::from_secs(10 * 60);
 
 /// The list of stores is asked for again after this time.
 const STORES_KEPT: Duration = Duration::from_secs(1);
-
-/// How long `raft` may take to bring the state of this node up to date, before others are asked.
-const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(1);
-
-/// How many wait for that at the same time. Others wait until there is room.
-const CONFIRMED_AT_ONCE: usize = 1024;
 
 /// Why there is no answer of the index.
 #[derive(Debug, thiserror::Error)]
@@ -87,74 +81,6 @@ impl From<ClientError> for IndexError {
 
 /// An answer of the index, or why there is none.
 pub type IndexResult<T = Reply> = Result<T, IndexError>;
-
-/// The state of this node, which is in this process.
-pub struct LocalState {
-    state: Reader,
-    waiting: mpsc::Sender<oneshot::Sender<()>>,
-}
-
-impl LocalState {
-    /// `raft` is where that of this node listens.
-    pub fn new(state: Reader, credentials: Credentials, raft: SocketAddr) -> LocalState {
-        let (waiting, callers) = mpsc::channel(CONFIRMED_AT_ONCE);
-        wire::task::spawn(confirm_reads(credentials, raft, callers));
-        LocalState { state, waiting }
-    }
-
-    fn query(&self, ask: Question) -> IndexResult {
-        match self.state.read(|keys| defish_core::answer(keys, ask)) {
-            Ok(reply) => Ok(reply),
-            Err(NotDone::Refused(refusal)) => Err(IndexError::Refused(refusal)),
-            // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
-            Err(NotDone::Storage(error)) => {
-                static LOGGED: Once = Once::new();
-                LOGGED.call_once(|| tracing::error!("this node cannot read its state: {error}"));
-                let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";
-                Err(IndexError::NoAnswer(sentence.to_owned()))
-            }
-        }
-    }
-}
-
-/// A background task that makes reads of this node's local state linearizable, like Raft's ReadIndex. Each reader sends a channel
-/// through `waiting`, and reads when it gets a signal on that channel.
-///
-/// For all readers that wait, the task sends one linearizable query to this node's Raft daemon at the address `raft`. The answer
-/// proves that the local state has every write that was acknowledged before.
-///
-/// The daemon only waits until it has seen its state machine apply these writes. That state machine must be this process, and not an
-/// earlier one that had applied more: `await_cluster` makes sure of that before anybody reads.
-async fn confirm_reads(
-    credentials: Credentials,
-    raft: SocketAddr,
-    mut waiting: mpsc::Receiver<oneshot::Sender<()>>,
-) {
-    let (mut callers, mut connection) = (Vec::new(), None);
-    while waiting.recv_many(&mut callers, CONFIRMED_AT_ONCE).await > 0 {
-        if connection.is_none() {
-            let opened = connect(&credentials, raft, CONFIRMATION_DEADLINE).await;
-            connection = opened.ok().map(RaftClient::new).map(Calls::new);
-        }
-        // An older daemon carries out the query, so it is a cheap one: for an empty list of parts.
-        let request = QueryRequest {
-            query: Query::bytes(Question::Parts(Ids::default())).into(),
-            timeout_ms: CONFIRMATION_DEADLINE.as_millis() as u32,
-            only_wait: true,
-            ..QueryRequest::default()
-        };
-        if let Some(raft) = &mut connection
-            && let Ok(Ok(_)) = timeout(CONFIRMATION_DEADLINE, raft.query(request)).await
-        {
-            // Sending fails only if the reader has given up.
-            callers.drain(..).for_each(|it| _ = it.send(()));
-        } else {
-            // Connect anew next time. The readers see their channels close, and send their own queries through Raft.
-            connection = None;
-            callers.clear();
-        }
-    }
-}
 
 /// A client of the log at these nodes.
 ///
@@ -214,15 +140,14 @@ impl IndexClient {
 
     /// The state of this node, if `raft` confirms that it has everything now that was acknowledged before.
     pub async fn confirmed_state(&self) -> Option<&LocalState> {
-        let (local, (caller, confirmed)) = (self.local.as_ref()?, oneshot::channel());
-        local.waiting.send(caller).await.ok()?;
-        confirmed.await.is_ok().then_some(local)
+        let local = self.local.as_ref()?;
+        local.is_confirmed().await.then_some(local)
     }
 
     /// A linearizable query: it sees everything that was acknowledged before.
     pub async fn query<T: TryFrom<Reply>>(&self, ask: Question) -> IndexResult<T> {
         expect_kind(match self.confirmed_state().await {
-            Some(local) => local.query(ask)?,
+            Some(local) => local.query(ask).await?,
             None => self.query_raft(ask, false).await?,
         })
     }
@@ -230,15 +155,14 @@ impl IndexClient {
     /// Asks for the state of this node, which may be a moment old.
     pub async fn query_stale<T: TryFrom<Reply>>(&self, ask: Question) -> IndexResult<T> {
         expect_kind(match &self.local {
-            Some(local) => local.query(ask)?,
+            Some(local) => local.query(ask).await?,
             None => self.query_raft(ask, true).await?,
         })
     }
 
     /// An access key with its secret, from the state of this node, which may be a moment old.
     pub fn local_key(&self, id: &str) -> Option<Key> {
-        let state = &self.local.as_ref()?.state;
-        state.read(|it| defish_core::key_of(it, id))
+        self.local.as_ref()?.key(id)
     }
 
     async fn query_raft(&self, ask: Question, is_stale: bool) -> IndexResult {
