@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::future::join_all;
+
 use crate::clients::new_key;
 use crate::cluster::Process;
 use crate::disk::NodeDisk;
@@ -190,6 +192,37 @@ fn a_client_that_gives_up_on_a_slow_disk_gets_another_holder_next_time() {
         let answer = it.block_on(client.ask(get));
         answer.ok().filter(|it| it.status == 200)
     });
+}
+
+#[test]
+fn a_client_that_gives_up_on_two_disks_that_hang_gets_other_stores_next_time() {
+    let mut files = Files::new(5);
+    let (slow_disk, here) = (files.file("bad-disk"), files.file("here"));
+    for node in [4, 5] {
+        preload(&mut files, node, "slow_disk");
+        files.cluster.set_for(node, "SLOW_DISK", &slow_disk);
+        files.cluster.set_for(node, "SLOW_DISK_SECONDS", "120");
+    }
+    files.start();
+    std::fs::write(&here, "").unwrap();
+    files.says(1, &["put", &here, "photos/first"]);
+    let (at, key) = ((files.cluster.node(1).ip, 6006).into(), new_key(&files, 1));
+    let put = async |_| {
+        let put = Request {
+            method: "PUT",
+            path: "/photos/cat.jpg",
+            body: &[7; 5000],
+            ..Request::default()
+        };
+        // The node itself waits for 60 s.
+        let mut client = Client::new(at, key.clone(), Duration::from_secs(20));
+        client.ask(put).await.map(|it| it.status).ok()
+    };
+    // Three of ten files have two of their copies on these disks.
+    let put_many = || files.cluster.block_on(join_all((0..64).map(put)));
+    std::fs::write(&slow_disk, "").unwrap();
+    assert!(put_many().contains(&None));
+    assert_eq!(put_many(), [Some(200); 64]);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::{runtime::Handle, time::timeout};
 use wire::task::spawn_blocking;
 
-use super::{Disk, exit_unless_synced};
+use super::{Disk, exit_unless_synced, room::WriteTimer};
 use crate::label::{LABEL_BYTES_MAX, Label};
 use crate::locked;
 
@@ -24,8 +24,8 @@ const ARRIVED_MAX: usize = 100_000;
 /// sender has given up. When all gateways are busy with uploads, a store gets [`COPIES`] times [`TRANSFERS`] on average.
 pub const ARRIVING_MAX: usize = (COPIES + 1) * TRANSFERS;
 
-/// How long an upload waits for one write to this disk. The store reads nothing from the connection meanwhile, and does not notice
-/// if the sender has gone. Without this deadline, a disk that hangs would keep these connections for ever.
+/// How long an upload or a repair waits for one write or sync. The store reads nothing from the connection meanwhile, and does not
+/// notice if the sender has gone. While a write takes longer, the disk takes no new parts: see [`Disk::do_writes_hang`].
 pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// How much of a part is collected before it is written.
@@ -57,6 +57,9 @@ pub enum NotStored {
     /// Gateways hear of a failure a moment late. One more attempt could end the process again.
     #[error("the disk has failed lately, and takes no parts for some minutes: check it")]
     FailedLately,
+    /// See [`WRITE_DEADLINE`].
+    #[error("the disk has not finished a write within {WRITE_DEADLINE:?}: check it")]
+    Hangs,
     /// The disk could not write it.
     #[error("the disk could not write the part: {0}")]
     Disk(#[from] io::Error),
@@ -70,14 +73,13 @@ impl Disk {
     /// thread writes what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
     ///
     /// # Errors
-    /// The part is incomplete or damaged, its id is taken, the disk fails, or a write in the middle takes longer than `write_deadline`.
-    /// The temporary file is removed then.
+    /// The part is incomplete or damaged, its id is taken, or the disk fails. The temporary file is removed then. If the disk hangs, a
+    /// whole part may still be stored later.
     pub async fn store<E>(
         self: &Arc<Disk>,
         id: u64,
         size: u64,
         pieces: impl Stream<Item = Result<Bytes, E>>,
-        write_deadline: Duration,
     ) -> Result<(), NotStored> {
         let (mut part, mut pieces) = (self.receive(id, size)?, std::pin::pin!(pieces));
         let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
@@ -86,11 +88,7 @@ impl Disk {
             unwritten_bytes += piece.len();
             unwritten.push(piece);
             if unwritten_bytes >= WRITE_BYTES || unwritten.len() >= WRITE_PIECES {
-                let written = spawn_blocking(move || part.write(&unwritten).map(|()| part));
-                let written = timeout(write_deadline, written).await;
-                part = written
-                    .map_err(io::Error::from)?
-                    .map_err(io::Error::from)??;
+                part = part.write_on_thread(unwritten, |_| ()).await?;
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
@@ -98,23 +96,24 @@ impl Disk {
         // thread. A failed sync ends the process, because a second attempt could report success for lost data.
         if part.file.is_some() {
             let last = std::mem::take(&mut unwritten);
-            let synced = spawn_blocking(move || {
-                part.write(&last)?;
-                part.sync_or_exit();
-                Ok::<_, NotStored>(part)
-            });
-            part = synced.await.map_err(io::Error::from)??;
+            part = part.write_on_thread(last, Arriving::sync_or_exit).await?;
         }
         let (caller, answer) = oneshot::channel();
-        // If the thread has ended, `caller` is dropped, and the next line reports the error.
+        let caller = (caller, self.time_write());
+        // If the thread has ended, `caller` is dropped, and the last line reports the error.
         let _ = self.to_store.send((part, unwritten, caller));
-        answer.await.map_err(io::Error::other)?
+        let answer = timeout(self.write_deadline, answer).await;
+        let answer = answer.map_err(|_| NotStored::Hangs)?;
+        answer.map_err(io::Error::other)?
     }
 
     /// Each attempt has a temporary file of its own.
     fn receive(self: &Arc<Disk>, id: u64, size: u64) -> Result<Arriving, NotStored> {
         if self.has_failed_lately(Instant::now()) {
             return Err(NotStored::FailedLately);
+        }
+        if self.do_writes_hang() {
+            return Err(NotStored::Hangs);
         }
         let name = format!("incoming/{}", rand::random::<u128>());
         let permit = self.arriving.clone().try_acquire_owned();
@@ -151,6 +150,24 @@ pub struct Arriving {
 }
 
 impl Arriving {
+    /// Runs [`Arriving::write`] and `then` on a thread that may wait for the disk.
+    async fn write_on_thread(
+        mut self,
+        pieces: Vec<Bytes>,
+        then: fn(&mut Arriving),
+    ) -> Result<Arriving, NotStored> {
+        let (timer, deadline) = (self.disk.time_write(), self.disk.write_deadline);
+        let written = spawn_blocking(move || {
+            let _timer = timer;
+            self.write(&pieces)?;
+            then(&mut self);
+            Ok(self)
+        });
+        let written = timeout(deadline, written).await;
+        let written = written.map_err(|_| NotStored::Hangs)?;
+        written.map_err(io::Error::from)?
+    }
+
     /// Appends the next `pieces` of an upload to its temporary file, which is created for the first piece. An upload is `self.size`
     /// bytes of data, followed by a *label*: a trailer with the sender's checksums. Both go to the file. The checksums of the data are
     /// computed on the way, and the label is collected, so that `check` can compare them at the end.
@@ -221,7 +238,7 @@ impl Arriving {
 
     /// Tells the caller what has become of the part, and the keeper if a file with its id is new here. A person may have put that
     /// one back, after the store had found that it was gone. Unless the keeper hears of it, it stands in the way of every copy.
-    pub fn tell_result(self, caller: Caller, result: Result<(), NotStored>) {
+    pub fn tell_result(self, (caller, _timer): Caller, result: Result<(), NotStored>) {
         let was_there = matches!(result, Err(NotStored::Exists));
         if result.is_ok() || (was_there && !locked(&self.disk.ids).contains_key(&self.id)) {
             locked(&self.disk.ids).insert(self.id, None);
@@ -253,8 +270,8 @@ impl Drop for Arriving {
     }
 }
 
-/// Who waits until a part is stored.
-pub type Caller = oneshot::Sender<Result<(), NotStored>>;
+/// Who waits until a part is stored, and since when.
+pub type Caller = (oneshot::Sender<Result<(), NotStored>>, WriteTimer);
 
 /// A part that has come whole, with its last pieces, which are not written yet.
 pub type WholePart = (Arriving, Vec<Bytes>, Caller);
@@ -371,7 +388,7 @@ mod tests {
             label(&bytes).ending()
         });
         let pieces = futures_util::stream::iter(pieces.chain(end).map(anyhow::Ok));
-        let stored = disk.store(1, bytes.len() as u64, pieces, WRITE_DEADLINE);
+        let stored = disk.store(1, bytes.len() as u64, pieces);
         stored.await.unwrap();
     }
 
@@ -407,20 +424,30 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_ends_when_the_disk_takes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_time().max_blocking_threads(1).build();
-        let stored = runtime.unwrap().block_on(async {
-            // The only thread that may wait for the disk is busy until this block ends.
-            let (_hangs, awaited) = mpsc::channel::<()>();
-            spawn_blocking(move || awaited.recv());
-            let pieces = futures_util::stream::iter([anyhow::Ok(vec![7; WRITE_BYTES].into())]);
-            let stored = disk.store(1, u64::MAX, pieces, Duration::from_millis(10));
-            timeout(WRITE_DEADLINE / 4, stored).await
-        });
-        let error = stored.unwrap().unwrap_err().to_string();
-        assert!(error.ends_with("timed out"), "{error}");
+    fn while_a_write_hangs_the_disk_refuses_parts_and_counts_as_full() {
+        // A large part waits for a thread of Tokio, and a small one for the thread that syncs.
+        for size in [WRITE_BYTES, 1] {
+            let folder = tempfile::tempdir().unwrap();
+            let mut disk = Disk::open(folder.path()).unwrap();
+            let (to_store, queue) = mpsc::channel();
+            (disk.to_store, disk.write_deadline) = (to_store, Duration::from_millis(10));
+            let disk = Arc::new(disk);
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            let runtime = runtime.enable_time().max_blocking_threads(1).build();
+            runtime.unwrap().block_on(async {
+                // The only thread that may wait for the disk does its jobs in order.
+                let (hangs, awaited) = mpsc::channel::<()>();
+                spawn_blocking(move || awaited.recv());
+                let stored = timeout(WRITE_DEADLINE / 4, store(&disk, 1, &vec![7; size])).await;
+                assert_matches!(stored, Ok(Err(NotStored::Hangs)));
+                let next = store(&disk, 2, b"next").now_or_never();
+                assert_matches!(next, Some(Err(NotStored::Hangs)));
+                assert_eq!(disk.room_to_report().unwrap().1, 0);
+
+                drop((hangs, queue));
+                spawn_blocking(|| ()).await.unwrap();
+                assert!(disk.receive(3, 1).is_ok() && disk.room_to_report().unwrap().1 > 0);
+            });
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Whether a disk takes new parts, and how much room it has for them.
 
-use std::io;
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, StatVfs, access, statvfs};
@@ -12,12 +13,36 @@ use crate::locked;
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
 pub const FULL_AFTER_FAILED_WRITE: Duration = Duration::from_secs(300);
 
+/// When a write began to wait for the disk. It lives until the write has ended, also if its caller has given up.
+pub type WriteTimer = Arc<Instant>;
+
 impl Disk {
     /// Whether this process can make files here. It cannot if the disk is read-only, or the folders belong to another user. Other
     /// causes, such as a quota or a file system without hard links, show only when a write fails.
     pub(super) fn is_writable(&self, now: Instant) -> bool {
         let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
-        !self.has_failed_lately(now) && allows("incoming") && allows("parts")
+        let works = !self.has_failed_lately(now) && !self.do_writes_hang();
+        works && allows("incoming") && allows("parts")
+    }
+
+    /// Call this before a write, and drop the result after it.
+    pub(super) fn time_write(&self) -> WriteTimer {
+        let mut writes = locked(&self.writes);
+        let timer = Arc::new(Instant::now());
+        writes.retain(|it| it.strong_count() > 0);
+        writes.push(Arc::downgrade(&timer));
+        timer
+    }
+
+    /// Whether a write is over its deadline now. Such a disk may still answer reads, so its store stays, and only takes no parts.
+    pub(super) fn do_writes_hang(&self) -> bool {
+        let oldest = locked(&self.writes).iter().find_map(Weak::upgrade);
+        let hangs = oldest.is_some_and(|begun| begun.elapsed() >= self.write_deadline);
+        if hangs {
+            let late = ErrorKind::TimedOut.into();
+            self.log_failure("finish a write in", &self.folder, &late);
+        }
+        hangs
     }
 
     pub(super) fn has_failed_lately(&self, now: Instant) -> bool {

@@ -14,7 +14,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::storing::Put;
-use crate::disk::WRITE_DEADLINE;
 use crate::label::Label;
 use crate::node::{Node, StoreState};
 
@@ -26,6 +25,9 @@ const STORE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The same for a store that is known to be silent, if the part can do without it.
 const SILENT_STORE_PAUSE: Duration = Duration::from_millis(250);
+
+/// How often an upload looks at the stores that are later than [`STORE_PAUSE`] with their acknowledgement.
+const LATE_STORE_CHECK: Duration = Duration::from_secs(1);
 
 /// So many parts may still be on their way to a slow store when their clients have an answer. Each needs a connection.
 static LATE_COPIES: Semaphore = Semaphore::const_new(256);
@@ -164,13 +166,8 @@ impl Replication {
         self.send(last.into()).await?;
         // This drops the senders, and so ends the streams.
         let asked = Vec::from_iter(self.targets.drain(..).map(|it| it.store));
-        let (holders, reasons) = self.await_holders(asked.clone(), SYNC_DEADLINE).await;
+        let (holders, reasons) = self.await_holders(asked, SYNC_DEADLINE).await;
         if holders.len() < self.needed {
-            // Avoid these stores in the client's next attempt. If a disk hangs only on writes, its store still answers all questions.
-            let has_stored = |store: &u64| holders.iter().any(|it| it.store == *store);
-            for store in asked.into_iter().filter(|it| !has_stored(it)) {
-                self.node.note_failure(store);
-            }
             return Err(self.refusal(holders.len(), reasons));
         }
         // The others need not hurry: their keeper tells the log that they have the part, too.
@@ -199,7 +196,8 @@ impl Replication {
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
         loop {
-            let next_check = deadline.min(Instant::now() + STORE_PAUSE);
+            let next_check = (begun + STORE_PAUSE).max(Instant::now() + LATE_STORE_CHECK);
+            let next_check = next_check.min(deadline);
             match timeout_at(next_check, self.answers.join_next()).await {
                 Ok(Some(Ok((store, answer)))) => {
                     awaited.retain(|it| *it != store);
@@ -221,6 +219,8 @@ impl Replication {
                 Err(_) if next_check == deadline => break,
                 // Keep waiting for slow stores, but not for silent ones: the client tries again, and then other stores are chosen.
                 Err(_) => {
+                    // The client may give up before the deadline, and its next attempt should go elsewhere, too.
+                    awaited.iter().for_each(|it| self.node.note_failure(*it));
                     let may_answer = awaited.iter().filter(|it| !self.is_silent(**it));
                     if holders.len() + may_answer.count() < self.needed {
                         reasons.push("the other nodes seem to hang or to be off".to_owned());
@@ -299,7 +299,7 @@ impl Node {
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
         let incarnation = if store == self.disk.id {
-            let stored = self.disk.store(id, size, pieces, WRITE_DEADLINE).await;
+            let stored = self.disk.store(id, size, pieces).await;
             let stored = stored.map(|()| self.index.owner.start);
             stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
