@@ -345,10 +345,9 @@ impl Snapshots {
         };
         // `receive_chunks` has dropped the sender, so the thread ends. Wait for it before returning any error.
         let writer = joined(writing).await;
-        // After an error, dropping the writer removes the file.
-        received?;
-        let writer = writer?;
-        joined(spawn_blocking(move || writer.finish())).await
+        // After an error, dropping the writer removes the file. That can take seconds, so it must not delay heartbeats on this thread.
+        let finish = move || received.and(writer)?.finish().map_err(|it| it.to_string());
+        joined(spawn_blocking(finish)).await
     }
 }
 

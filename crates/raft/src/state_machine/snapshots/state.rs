@@ -86,7 +86,10 @@ impl Snapshots {
         wire::task::spawn(async move {
             let _permit = permit;
             let written = snapshots.write_in_temp_folder(taken, &mut wanted).await;
-            let _ = wanted.reply.send(written);
+            if let Err(unwanted) = wanted.reply.send(written) {
+                // Closing a file that has no name frees all its blocks.
+                spawn_blocking(move || drop(unwanted));
+            }
         });
     }
 
