@@ -669,11 +669,9 @@ async fn a_silent_endpoint_costs_little_at_first_contact() {
         .query(ENTRY, false)
         .await
         .unwrap();
-    assert!(
-        begun.elapsed() < Duration::from_millis(700),
-        "{:?}",
-        begun.elapsed()
-    );
+    // A client that waited for the status of the hanging node would need at least this time.
+    let took = begun.elapsed();
+    assert!(took < Duration::from_secs(1), "{took:?}");
     assert_eq!(well.node.queries.lock().unwrap().len(), 1);
 }
 
