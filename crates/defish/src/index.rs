@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use wire::raft::ResultKind;
 
-pub use self::local::{LocalState, PAGES_AT_ONCE};
+pub use self::local::{LocalState, PAGE_THREADS};
 use crate::locked;
 
 /// How long one call to the index may take.

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use wire::{raft::NodeReference, task::spawn_blocking};
 
 use crate::index::{
-    IndexClient, IndexError, IndexResult, LocalState, PAGES_AT_ONCE, expect_kind, raft_client,
+    IndexClient, IndexError, IndexResult, LocalState, PAGE_THREADS, expect_kind, raft_client,
 };
 use crate::peers::{Peers, Secret};
 use crate::{disk, disk::Disk, node::Node, port::open_port, secure::Security};
@@ -81,7 +81,7 @@ pub fn run(config: Config, pace: Pace) -> Result<()> {
 /// The runtime of the store and the gateway.
 fn runtime_for_files() -> Builder {
     let mut runtime = Builder::new_multi_thread();
-    runtime.max_blocking_threads(disk::THREADS_MAX + PAGES_AT_ONCE + THREADS_WITHOUT_DISK);
+    runtime.max_blocking_threads(disk::THREADS_MAX + PAGE_THREADS + THREADS_WITHOUT_DISK);
     runtime
 }
 
@@ -388,7 +388,7 @@ mod tests {
         runtime.block_on(async {
             let hanging = Arc::new(tokio::sync::RwLock::new(()));
             let _until_the_end = hanging.write().await;
-            for disk in std::iter::repeat_n(hanging.clone(), disk::THREADS_MAX + PAGES_AT_ONCE) {
+            for disk in std::iter::repeat_n(hanging.clone(), disk::THREADS_MAX + PAGE_THREADS) {
                 spawn_blocking(move || drop(disk.blocking_read()));
             }
             let other_work = tokio::time::timeout(Duration::from_secs(30), spawn_blocking(|| ()));

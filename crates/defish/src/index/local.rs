@@ -20,8 +20,11 @@ const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(1);
 /// How many wait for that at the same time. Others wait until there is room.
 const CONFIRMED_AT_ONCE: usize = 1024;
 
-/// So many pages of the index are read at the same time, each on a thread of its own.
-pub const PAGES_AT_ONCE: usize = 16;
+/// So many lists are read at the same time, each on a thread of its own, and as many other pages of the index.
+const PAGES_AT_ONCE: usize = 16;
+
+/// The most threads that read pages.
+pub const PAGE_THREADS: usize = 2 * PAGES_AT_ONCE;
 
 /// How long another page waits for one of these threads. Several clients wait only 30 s for an answer.
 const PAGE_WAIT: Duration = Duration::from_secs(20);
@@ -31,8 +34,9 @@ pub struct LocalState {
     state: Reader,
     /// To [`confirm_reads`].
     waiting: mpsc::Sender<oneshot::Sender<()>>,
-    /// See [`PAGES_AT_ONCE`].
-    pages: Arc<Semaphore>,
+    /// Lists have a queue of their own, so that they hold up neither repairs nor the ends of uploads.
+    lists: Arc<Semaphore>,
+    other_pages: Arc<Semaphore>,
 }
 
 impl LocalState {
@@ -43,7 +47,8 @@ impl LocalState {
         LocalState {
             state,
             waiting,
-            pages: Arc::new(Semaphore::new(PAGES_AT_ONCE)),
+            lists: Arc::new(Semaphore::new(PAGES_AT_ONCE)),
+            other_pages: Arc::new(Semaphore::new(PAGES_AT_ONCE)),
         }
     }
 
@@ -60,11 +65,11 @@ impl LocalState {
     /// The records are on disk, and large files push them out of the system's cache. Then a page of a thousand can take seconds, and
     /// must not hold up a thread that serves requests. For a few records, waking another thread would cost more than reading them.
     pub(super) async fn query(&self, ask: Question) -> IndexResult {
-        if !is_page(&ask) {
+        let Some(queue) = self.queue_for(&ask) else {
             return read_answer(&self.state, ask);
-        }
-        let permit = timeout(PAGE_WAIT, self.pages.clone().acquire_owned()).await;
-        let busy = "this node is busy with other lists, or its disk hangs. Nothing was changed: try again, or try another node";
+        };
+        let permit = timeout(PAGE_WAIT, queue.clone().acquire_owned()).await;
+        let busy = "this node is busy reading its index, or its disk hangs. Nothing was changed: try again, or try another node";
         let permit = permit.map_err(|_| IndexError::NoAnswer(busy.to_owned()))?;
         // The read itself has no deadline. With one, a slow disk would never finish a list or a repair.
         let state = self.state.clone();
@@ -75,18 +80,17 @@ impl LocalState {
         let panicked = |error| IndexError::NoAnswer(format!("the index was not read: {error}"));
         answer.await.map_err(panicked)?
     }
-}
 
-/// Whether the answer to this question may need many records.
-fn is_page(ask: &Question) -> bool {
-    match ask {
-        Question::Find(_) | Question::Keys(_) | Question::Status(()) | Question::Stores(()) => {
-            false
+    /// `None`: the answer needs only a few records.
+    fn queue_for(&self, ask: &Question) -> Option<&Arc<Semaphore>> {
+        match ask {
+            Question::List(_) | Question::Buckets(()) => Some(&self.lists),
+            Question::PartsFrom(_) | Question::MayDelete(_) => Some(&self.other_pages),
+            Question::Parts(Ids { ids }) => (ids.len() > 1).then_some(&self.other_pages),
+            Question::UploadParts(list) => (list.most > 1).then_some(&self.other_pages),
+            Question::Find(_) | Question::Keys(_) => None,
+            Question::Status(()) | Question::Stores(()) => None,
         }
-        Question::Parts(Ids { ids }) => ids.len() > 1,
-        Question::UploadParts(list) => list.most > 1,
-        Question::List(_) | Question::Buckets(()) => true,
-        Question::PartsFrom(_) | Question::MayDelete(_) => true,
     }
 }
 
@@ -175,7 +179,9 @@ mod tests {
             assert!(waiting.as_mut().now_or_never().is_none());
             // The pages of callers who have given up still count.
             assert!((0..2 * PAGES_AT_ONCE).all(|_| list().now_or_never().is_none()));
-            assert_eq!(local.pages.available_permits(), 0);
+            assert_eq!(local.lists.available_permits(), 0);
+            let for_repair = local.queue_for(&Question::PartsFrom(0)).unwrap();
+            assert_eq!(for_repair.available_permits(), PAGES_AT_ONCE);
 
             let file = local.query(Question::Find(Path::new("photos", 0, "cat.jpg")));
             assert_matches!(file.now_or_never(), Some(Err(it)) if it.is(Why::NoSuchBucket));
