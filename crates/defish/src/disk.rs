@@ -40,8 +40,8 @@ use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
 
-pub use self::arriving::NotStored;
-use self::arriving::{ARRIVING_MAX, WRITE_DEADLINE, WholePart};
+use self::arriving::{ARRIVING_MAX, WholePart};
+pub use self::arriving::{NotStored, WRITE_DEADLINE};
 pub use self::aside::id_aside;
 use self::mark::{prepare, read_mark};
 use self::room::FULL_AFTER_FAILED_WRITE;
@@ -111,8 +111,6 @@ pub struct Disk {
     write_failed: Mutex<Option<Instant>>,
     /// See [`Disk::time_write`]. The oldest comes first, and each part that arrives has at most one.
     writes: Mutex<Vec<Weak<Instant>>>,
-    /// [`WRITE_DEADLINE`], except in tests.
-    write_deadline: Duration,
     /// When [`Disk::log_failure`] has last written a line about each action.
     failure_logged: Mutex<BTreeMap<&'static str, Instant>>,
     /// Locked while this process has the folder.
@@ -173,7 +171,6 @@ impl Disk {
             running: Arc::new(Semaphore::new(RUNNING_MAX)),
             write_failed: Mutex::new(has_sync_failed.then(Instant::now)),
             writes: Mutex::default(),
-            write_deadline: WRITE_DEADLINE,
             failure_logged: Mutex::default(),
             lock,
             parts_folder,
@@ -491,7 +488,7 @@ mod tests {
     pub async fn take(disk: &Arc<Disk>, id: u64, size: u64, all: &[u8]) -> Result<(), NotStored> {
         let pieces = all.chunks(700_001).map(Bytes::copy_from_slice);
         let pieces = futures_util::stream::iter(pieces.map(Ok::<_, ()>));
-        disk.store(id, size, pieces).await
+        disk.store(id, size, pieces, WRITE_DEADLINE).await
     }
 
     pub fn arriving(folder: &Path) -> usize {

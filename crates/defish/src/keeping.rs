@@ -232,7 +232,10 @@ impl Node {
         };
         // If a block cannot be read, the stream ends without the label, and `store` discards the incomplete part.
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
-        let storing = self.disk.store(id, part.size, pieces.map(anyhow::Ok));
+        // No deadline, or a slow disk would never finish a copy. If the disk takes nothing, the keeper's reports end, and `defish status`
+        // warns of that.
+        let (disk, pieces) = (&self.disk, pieces.map(anyhow::Ok));
+        let storing = disk.store(id, part.size, pieces, Duration::MAX);
         let (read, stored) = tokio::join!(reading, storing);
         read.and(stored.map_err(Into::into))
     }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use wire::listen::Call;
 use wire::tls::{ANY_NODE, ClientConfig, Speaker};
 
-use crate::{hex, label::Label, node::Node};
+use crate::{disk::WRITE_DEADLINE, hex, label::Label, node::Node};
 
 /// How long a store may take to accept a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -256,7 +256,7 @@ pub async fn answer(node: &Node, request: Request) -> Response {
     let read = match (request.method(), what) {
         (&Method::PUT, "part") => {
             let pieces = request.into_body().into_data_stream();
-            return match disk.store(id, size_or_offset, pieces).await {
+            return match disk.store(id, size_or_offset, pieces, WRITE_DEADLINE).await {
                 Ok(()) => node.index.owner.start.to_string().into_response(),
                 Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),
             };

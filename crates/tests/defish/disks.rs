@@ -215,14 +215,15 @@ fn a_client_that_gives_up_on_two_disks_that_hang_gets_other_stores_next_time() {
             ..Request::default()
         };
         // The node itself waits for 60 s.
-        let mut client = Client::new(at, key.clone(), Duration::from_secs(20));
+        let mut client = Client::new(at, key.clone(), Duration::from_secs(15));
         client.ask(put).await.map(|it| it.status).ok()
     };
     // Three of ten files have two of their copies on these disks.
     let put_many = || files.cluster.block_on(join_all((0..64).map(put)));
     std::fs::write(&slow_disk, "").unwrap();
     assert!(put_many().contains(&None));
-    assert_eq!(put_many(), [Some(200); 64]);
+    // The first of these may come before the node has noticed the closed connections.
+    assert!((0..2).any(|_| put_many() == [Some(200); 64]));
 }
 
 #[test]

@@ -24,8 +24,8 @@ const ARRIVED_MAX: usize = 100_000;
 /// sender has given up. When all gateways are busy with uploads, a store gets [`COPIES`] times [`TRANSFERS`] on average.
 pub const ARRIVING_MAX: usize = (COPIES + 1) * TRANSFERS;
 
-/// How long an upload or a repair waits for one write or sync. The store reads nothing from the connection meanwhile, and does not
-/// notice if the sender has gone. While a write takes longer, the disk takes no new parts: see [`Disk::do_writes_hang`].
+/// How long an upload waits for this disk at a time. The store reads nothing from the connection meanwhile, and does not notice if the
+/// sender has gone. Without this deadline, a disk that hangs would keep these connections for ever. See also [`Disk::do_writes_hang`].
 pub const WRITE_DEADLINE: Duration = Duration::from_secs(60);
 
 /// How much of a part is collected before it is written.
@@ -73,13 +73,14 @@ impl Disk {
     /// thread writes what is left, verifies the part, and gives the file its final name. That thread lets many small parts share one sync.
     ///
     /// # Errors
-    /// The part is incomplete or damaged, its id is taken, or the disk fails. The temporary file is removed then. If the disk hangs, a
-    /// whole part may still be stored later.
+    /// The part is incomplete or damaged, its id is taken, or the disk fails. The temporary file is removed then. After a wait for
+    /// the disk that is longer than `deadline`, a whole part may still be stored later.
     pub async fn store<E>(
         self: &Arc<Disk>,
         id: u64,
         size: u64,
         pieces: impl Stream<Item = Result<Bytes, E>>,
+        deadline: Duration,
     ) -> Result<(), NotStored> {
         let (mut part, mut pieces) = (self.receive(id, size)?, std::pin::pin!(pieces));
         let (mut unwritten, mut unwritten_bytes) = (Vec::new(), 0);
@@ -88,7 +89,7 @@ impl Disk {
             unwritten_bytes += piece.len();
             unwritten.push(piece);
             if unwritten_bytes >= WRITE_BYTES || unwritten.len() >= WRITE_PIECES {
-                part = part.write_on_thread(unwritten, |_| ()).await?;
+                part = part.write_on_thread(unwritten, |_| (), deadline).await?;
                 (unwritten, unwritten_bytes) = (Vec::new(), 0);
             }
         }
@@ -96,13 +97,14 @@ impl Disk {
         // thread. A failed sync ends the process, because a second attempt could report success for lost data.
         if part.file.is_some() {
             let last = std::mem::take(&mut unwritten);
-            part = part.write_on_thread(last, Arriving::sync_or_exit).await?;
+            let synced = part.write_on_thread(last, Arriving::sync_or_exit, deadline);
+            part = synced.await?;
         }
         let (caller, answer) = oneshot::channel();
         let caller = (caller, self.time_write());
         // If the thread has ended, `caller` is dropped, and the last line reports the error.
         let _ = self.to_store.send((part, unwritten, caller));
-        let answer = timeout(self.write_deadline, answer).await;
+        let answer = timeout(deadline, answer).await;
         let answer = answer.map_err(|_| NotStored::Hangs)?;
         answer.map_err(io::Error::other)?
     }
@@ -155,8 +157,9 @@ impl Arriving {
         mut self,
         pieces: Vec<Bytes>,
         then: fn(&mut Arriving),
+        deadline: Duration,
     ) -> Result<Arriving, NotStored> {
-        let (timer, deadline) = (self.disk.time_write(), self.disk.write_deadline);
+        let timer = self.disk.time_write();
         let written = spawn_blocking(move || {
             let _timer = timer;
             self.write(&pieces)?;
@@ -388,7 +391,7 @@ mod tests {
             label(&bytes).ending()
         });
         let pieces = futures_util::stream::iter(pieces.chain(end).map(anyhow::Ok));
-        let stored = disk.store(1, bytes.len() as u64, pieces);
+        let stored = disk.store(1, bytes.len() as u64, pieces, WRITE_DEADLINE);
         stored.await.unwrap();
     }
 
@@ -424,29 +427,29 @@ mod tests {
     }
 
     #[test]
-    fn while_a_write_hangs_the_disk_refuses_parts_and_counts_as_full() {
+    fn an_upload_ends_when_the_disk_takes_nothing_and_its_write_is_still_timed() {
         // A large part waits for a thread of Tokio, and a small one for the thread that syncs.
         for size in [WRITE_BYTES, 1] {
             let folder = tempfile::tempdir().unwrap();
             let mut disk = Disk::open(folder.path()).unwrap();
             let (to_store, queue) = mpsc::channel();
-            (disk.to_store, disk.write_deadline) = (to_store, Duration::from_millis(10));
+            disk.to_store = to_store;
             let disk = Arc::new(disk);
+            let is_timed = || locked(&disk.writes).iter().any(|it| it.strong_count() > 0);
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_time().max_blocking_threads(1).build();
             runtime.unwrap().block_on(async {
                 // The only thread that may wait for the disk does its jobs in order.
                 let (hangs, awaited) = mpsc::channel::<()>();
                 spawn_blocking(move || awaited.recv());
-                let stored = timeout(WRITE_DEADLINE / 4, store(&disk, 1, &vec![7; size])).await;
+                let pieces = futures_util::stream::iter([anyhow::Ok(vec![7; size].into())]);
+                let stored = disk.store(1, size as u64, pieces, Duration::from_millis(10));
+                let stored = timeout(WRITE_DEADLINE / 4, stored).await;
                 assert_matches!(stored, Ok(Err(NotStored::Hangs)));
-                let next = store(&disk, 2, b"next").now_or_never();
-                assert_matches!(next, Some(Err(NotStored::Hangs)));
-                assert_eq!(disk.room_to_report().unwrap().1, 0);
-
+                assert!(is_timed());
                 drop((hangs, queue));
                 spawn_blocking(|| ()).await.unwrap();
-                assert!(disk.receive(3, 1).is_ok() && disk.room_to_report().unwrap().1 > 0);
+                assert!(!is_timed());
             });
         }
     }

@@ -1,13 +1,13 @@
 //! Whether a disk takes new parts, and how much room it has for them.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, StatVfs, access, statvfs};
 use wire::listen::descriptors;
 
-use super::Disk;
+use super::{Disk, WRITE_DEADLINE};
 use crate::locked;
 
 /// A disk that has refused a part counts as full for so long. Then it gets parts again, which shows whether somebody has mended it.
@@ -21,8 +21,7 @@ impl Disk {
     /// causes, such as a quota or a file system without hard links, show only when a write fails.
     pub(super) fn is_writable(&self, now: Instant) -> bool {
         let allows = |name| access(self.folder.join(name), Access::WRITE_OK).is_ok();
-        let works = !self.has_failed_lately(now) && !self.do_writes_hang();
-        works && allows("incoming") && allows("parts")
+        !self.has_failed_lately(now) && allows("incoming") && allows("parts")
     }
 
     /// Call this before a write, and drop the result after it.
@@ -34,13 +33,14 @@ impl Disk {
         timer
     }
 
-    /// Whether a write is over its deadline now. Such a disk may still answer reads, so its store stays, and only takes no parts.
+    /// Whether a part has waited longer than [`WRITE_DEADLINE`], and still waits. Such a disk may answer reads, so its store does not
+    /// count as away. It only takes no new parts.
     pub(super) fn do_writes_hang(&self) -> bool {
         let oldest = locked(&self.writes).iter().find_map(Weak::upgrade);
-        let hangs = oldest.is_some_and(|begun| begun.elapsed() >= self.write_deadline);
+        let hangs = oldest.is_some_and(|begun| begun.elapsed() >= WRITE_DEADLINE);
         if hangs {
-            let late = ErrorKind::TimedOut.into();
-            self.log_failure("finish a write in", &self.folder, &late);
+            let why = "a part has waited too long for the disk, which counts as full until that part is written";
+            self.log_failure("write to", &self.folder, &io::Error::other(why));
         }
         hangs
     }
@@ -76,8 +76,9 @@ impl Disk {
     /// # Errors
     /// When the system does not say.
     pub fn room_to_report(&self) -> io::Result<(u64, u64)> {
-        let ((bytes, free), is_writable) = (self.room()?, self.is_writable(Instant::now()));
-        Ok((bytes, if is_writable { free } else { 0 }))
+        let (bytes, free) = self.room()?;
+        let takes_parts = self.is_writable(Instant::now()) && !self.do_writes_hang();
+        Ok((bytes, if takes_parts { free } else { 0 }))
     }
 }
 
@@ -125,6 +126,29 @@ mod tests {
         assert_eq!(room(200, 10), (1000, 50));
         assert_eq!(room(0, 0), (1000, 800));
         assert_eq!(room(7, u64::MAX), (1000, 800));
+    }
+
+    #[tokio::test]
+    async fn while_a_write_hangs_the_disk_refuses_parts_and_counts_as_full() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Arc::new(Disk::open(folder.path()).unwrap());
+        let hang = || {
+            let timer = Arc::new(Instant::now() - WRITE_DEADLINE);
+            locked(&disk.writes).push(Arc::downgrade(&timer));
+            timer
+        };
+        let timer = hang();
+        assert_matches!(store(&disk, 1, b"meow").await, Err(NotStored::Hangs));
+        assert_eq!(disk.room_to_report().unwrap().1, 0);
+        drop(timer);
+        store(&disk, 1, b"meow").await.unwrap();
+        assert!(disk.room_to_report().unwrap().1 > 0);
+
+        // A dying disk often hangs first, and then fails.
+        let timer = hang();
+        disk.note_failed_write(Errno::IO.into());
+        drop(timer);
+        assert_eq!(disk.room_to_report().unwrap().1, 0);
     }
 
     #[tokio::test]

@@ -14,6 +14,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::storing::Put;
+use crate::disk::WRITE_DEADLINE;
 use crate::label::Label;
 use crate::node::{Node, StoreState};
 
@@ -25,9 +26,6 @@ const STORE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The same for a store that is known to be silent, if the part can do without it.
 const SILENT_STORE_PAUSE: Duration = Duration::from_millis(250);
-
-/// How often an upload looks at the stores that are later than [`STORE_PAUSE`] with their acknowledgement.
-const LATE_STORE_CHECK: Duration = Duration::from_secs(1);
 
 /// So many parts may still be on their way to a slow store when their clients have an answer. Each needs a connection.
 static LATE_COPIES: Semaphore = Semaphore::const_new(256);
@@ -62,6 +60,24 @@ struct Target {
     pieces: mpsc::Sender<Bytes>,
     /// The task that sends them. Abort it to leave the store out: if its pieces only end, a healthy store fails, and is blamed.
     task: AbortHandle,
+}
+
+/// The stores whose acknowledgements an upload still needs. If it ends without them after a long wait, they count as failed, so the
+/// client's next attempt goes to other stores. That also happens if the client gives up first.
+struct Awaited {
+    node: Node,
+    stores: Vec<u64>,
+    since: Instant,
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        if self.since.elapsed() >= STORE_PAUSE {
+            for store in &self.stores {
+                self.node.note_failure(*store);
+            }
+        }
+    }
 }
 
 impl Replication {
@@ -187,7 +203,7 @@ impl Replication {
     /// have it, and why others do not.
     async fn await_holders(
         &mut self,
-        mut awaited: Vec<u64>,
+        awaited: Vec<u64>,
         patience: Duration,
     ) -> (Vec<Holder>, Vec<String>) {
         // A store may have begun to leave during the upload. The index would not count it, so wait for the others.
@@ -195,12 +211,16 @@ impl Replication {
         let is_leaving = |store| stores.iter().any(|it| it.id == store && it.leaving);
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
+        let mut awaited = Awaited {
+            node: self.node.clone(),
+            stores: awaited,
+            since: begun,
+        };
         loop {
-            let next_check = (begun + STORE_PAUSE).max(Instant::now() + LATE_STORE_CHECK);
-            let next_check = next_check.min(deadline);
+            let next_check = deadline.min(Instant::now() + STORE_PAUSE);
             match timeout_at(next_check, self.answers.join_next()).await {
                 Ok(Some(Ok((store, answer)))) => {
-                    awaited.retain(|it| *it != store);
+                    awaited.stores.retain(|it| *it != store);
                     match answer {
                         Ok(_) if is_leaving(store) => {
                             reasons.push("a node has begun to leave, so try again".to_owned())
@@ -209,6 +229,7 @@ impl Replication {
                         Err(reason) => reasons.push(format!("{reason:#}")),
                     }
                     if holders.len() == self.needed {
+                        awaited.stores.clear();
                         // There are enough copies, so a slow store must not delay the client much. Wait as long again as it took so
                         // far: a copy that is acknowledged now saves the work of recording it later.
                         deadline = Instant::now() + begun.elapsed().max(WAIT_FOR_EXTRA_COPIES);
@@ -219,9 +240,7 @@ impl Replication {
                 Err(_) if next_check == deadline => break,
                 // Keep waiting for slow stores, but not for silent ones: the client tries again, and then other stores are chosen.
                 Err(_) => {
-                    // The client may give up before the deadline, and its next attempt should go elsewhere, too.
-                    awaited.iter().for_each(|it| self.node.note_failure(*it));
-                    let may_answer = awaited.iter().filter(|it| !self.is_silent(**it));
+                    let may_answer = awaited.stores.iter().filter(|it| !self.is_silent(**it));
                     if holders.len() + may_answer.count() < self.needed {
                         reasons.push("the other nodes seem to hang or to be off".to_owned());
                         break;
@@ -299,7 +318,7 @@ impl Node {
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let (store, pieces) = (to.id, pieces.map(Ok::<_, Infallible>));
         let incarnation = if store == self.disk.id {
-            let stored = self.disk.store(id, size, pieces).await;
+            let stored = self.disk.store(id, size, pieces, WRITE_DEADLINE).await;
             let stored = stored.map(|()| self.index.owner.start);
             stored.map_err(|error| anyhow::anyhow!("{}: {error}", to.address))
         } else {
