@@ -136,8 +136,10 @@ impl Reads {
                     true => {
                         "the other voters did not confirm in time that this node leads".to_owned()
                     }
+                    // While the disk of a follower hangs, its messages wait for that disk, and the leader does not get them.
                     false => format!(
-                        "the leader, {}, did not confirm the read in time: {refusal}",
+                        "the leader, {}, did not confirm the read in time: {refusal}. If other nodes serve reads, check the disk and \
+                         the network of this node",
                         self.shared.name_of(leader)
                     ),
                 };
