@@ -36,6 +36,7 @@ mod walks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{mem, time::Duration};
 
+pub use self::jobs::in_groups;
 pub use self::pace::{Pace, pause_beside_clients};
 pub use self::reports::{REPORT_AGE_MAX_MS, has_stopped_reporting, is_away, rank_in_report};
 pub use self::tasks::{Around, Done, Job, OnDisk, Task};

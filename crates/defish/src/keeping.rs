@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, pause_beside_clients};
+use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, in_groups, pause_beside_clients};
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
-use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all, stream};
+use futures_util::{
+    StreamExt as _, TryFutureExt as _, future::OptionFuture, future::join_all, stream,
+};
 use wire::listen::descriptors;
 
 use crate::disk::{Disk, NotStored, Piece};
@@ -106,7 +108,7 @@ impl Node {
         })
     }
 
-    /// Does jobs one after another for up to [`WORK_TIME_MAX`], and returns for each whether it has succeeded. The `reachable` nodes
+    /// Does jobs in their order for up to [`WORK_TIME_MAX`], and returns for each whether it has succeeded. The `reachable` nodes
     /// are asked once whether they serve clients.
     async fn work(&self, jobs: Vec<Job>, reachable: &[Store]) -> Vec<bool> {
         let answers = reachable.iter().map(|it| self.serves_clients(&it.address));
@@ -118,8 +120,14 @@ impl Node {
         }
         let begun = Instant::now();
         let mut results = Vec::new();
-        for job in jobs {
-            results.push(self.perform(job, reachable, is_slow).await);
+        for group in in_groups(&jobs) {
+            // Each job of a group would pause at the same time as the others. So the group takes all their pauses together.
+            let pauses_together = is_slow && group.len() > 1;
+            let perform = |job| self.perform(job, reachable, is_slow && !pauses_together);
+            let pauses = pause_beside_clients(0) * group.len() as u32;
+            let pauses = OptionFuture::from(pauses_together.then(|| tokio::time::sleep(pauses)));
+            let performed = join_all(group.iter().cloned().map(perform));
+            results.extend(tokio::join!(performed, pauses).0);
             if begun.elapsed() > WORK_TIME_MAX {
                 break;
             }

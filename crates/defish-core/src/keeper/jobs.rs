@@ -9,6 +9,20 @@ use crate::{limits::COPIES, model::Take};
 /// One task ends when so many bytes were copied or checked, so that reports and deletions need not wait for long.
 pub(super) const BYTES_AT_ONCE: u64 = 256 << 20;
 
+/// So many small copies are made at the same time.
+const SMALL_COPIES_AT_ONCE: usize = 16;
+
+/// Cuts the jobs of a task into groups. The host does the jobs of a group at the same time, and the groups in order. Only small copies
+/// share a group: they spend most of their time in syncs, and can share those.
+pub fn in_groups(jobs: &[Job]) -> Vec<&[Job]> {
+    let runs = jobs.chunk_by(|one, next| is_small_copy(one) && is_small_copy(next));
+    Vec::from_iter(runs.flat_map(|run| run.chunks(SMALL_COPIES_AT_ONCE)))
+}
+
+fn is_small_copy(job: &Job) -> bool {
+    matches!(job, Job::Copy(_, part, _) if part.size <= LEAST_COUNTED_BYTES)
+}
+
 impl Keeper {
     /// Chooses the next repair jobs for this node's disk, and returns them as a task for the caller to perform. Each job is about one
     /// *part* (a piece of a file). A task reads or copies only about [`BYTES_AT_ONCE`], so that reports and deletions need not wait
@@ -22,11 +36,14 @@ impl Keeper {
         }
         // The most urgent first. Removals (`Aside` moves a part to another folder) are quick. Then come the copies, those with the
         // fewest sources first. Verifications rank like a part that has all its `COPIES`.
-        self.jobs.sort_by_key(|(job, _)| match job {
+        let rank = |job: &Job| match job {
             Job::Delete(_) | Job::Aside(..) => 0,
             Job::Copy(_, _, sources) => sources.len(),
             Job::Check(..) | Job::CheckArrived(..) | Job::Identify(..) => COPIES,
-        });
+        };
+        // Small copies of one rank stay together, so that they fill their groups.
+        self.jobs
+            .sort_by_key(|(job, _)| (rank(job), is_small_copy(job)));
         let (mut chosen, mut bytes) = (Vec::new(), 0);
         while bytes < BYTES_AT_ONCE
             && let Some((job, _)) = self.jobs.get(chosen.len())

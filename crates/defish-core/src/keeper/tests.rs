@@ -392,6 +392,33 @@ fn a_large_part_that_cannot_be_copied_does_not_keep_others_from_their_repair() {
 }
 
 #[test]
+fn small_copies_are_made_together_and_the_scarcest_still_come_first() {
+    let copy = |id: u64| {
+        let (size, sources) = match id {
+            0 => (1, vec![2]),
+            _ if id.is_multiple_of(10) => (1 << 20, vec![2, 3]),
+            _ => (1, vec![2, 3]),
+        };
+        let part = Part {
+            size,
+            ..Part::default()
+        };
+        (Job::Copy(id, part, sources), None)
+    };
+    let mut keeper = keeper_among(1, [500; 4]);
+    keeper.jobs = Vec::from_iter((0..=22).rev().map(copy));
+    keeper.jobs.push((Job::Delete(99), None));
+    let Task::Work(jobs) = keeper.begin_jobs(Duration::ZERO) else {
+        panic!("no work");
+    };
+    let groups = in_groups(&jobs)
+        .into_iter()
+        .map(|it| (it[0].id(), it.len()));
+    let expected = [(99, 1), (0, 1), (20, 1), (10, 1), (22, 16), (4, 4)];
+    assert_eq!(Vec::from_iter(groups), expected);
+}
+
+#[test]
 fn all_large_parts_that_have_arrived_are_offered_without_waiting_for_a_walk() {
     let (mut keeper, now) = (keeper_among(3, [1000; 4]), Duration::ZERO);
     let part = Part {
