@@ -85,6 +85,7 @@ impl Program for Defish {
         "defish"
     }
 
+    /// Not true of a large deletion on a slow disk: see "Slow disks" in `OPERATIONS.md`. But a switch of threads would slow every write.
     fn is_quick(&self) -> bool {
         true
     }
