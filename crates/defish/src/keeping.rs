@@ -1,5 +1,5 @@
-//! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts, one after the other. While any node
-//! serves clients, it pauses after each block, so that disks and network have time for them.
+//! Does what the keeper of this store decides: it copies, checks, repairs and deletes parts. While any node serves clients, it
+//! pauses after each block or group of small parts, so that disks and network have time for them.
 
 use std::io::{self, ErrorKind::InvalidData, ErrorKind::NotFound};
 use std::time::{Duration, Instant};
@@ -8,9 +8,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use defish_core::keeper::{Around, Done, Job, Keeper, Pace, Task, in_groups, pause_beside_clients};
 use defish_core::model::{Order, Part, Question, Reply, Started, Store, Stores};
-use futures_util::{
-    StreamExt as _, TryFutureExt as _, future::OptionFuture, future::join_all, stream,
-};
+use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all, stream};
 use wire::listen::descriptors;
 
 use crate::disk::{Disk, NotStored, Piece};
@@ -121,13 +119,13 @@ impl Node {
         let begun = Instant::now();
         let mut results = Vec::new();
         for group in in_groups(&jobs) {
-            // Each job of a group would pause at the same time as the others. So the group takes all their pauses together.
-            let pauses_together = is_slow && group.len() > 1;
-            let perform = |job| self.perform(job, reachable, is_slow && !pauses_together);
-            let pauses = pause_beside_clients(0) * group.len() as u32;
-            let pauses = OptionFuture::from(pauses_together.then(|| tokio::time::sleep(pauses)));
-            let performed = join_all(group.iter().cloned().map(perform));
-            results.extend(tokio::join!(performed, pauses).0);
+            // Each job of a group would pause at the same time as the others. So all their pauses follow the group.
+            let pauses_later = is_slow && group.len() > 1;
+            let perform = |job| self.perform(job, reachable, is_slow && !pauses_later);
+            results.extend(join_all(group.iter().cloned().map(perform)).await);
+            if pauses_later {
+                tokio::time::sleep(pause_beside_clients(0) * group.len() as u32).await;
+            }
             if begun.elapsed() > WORK_TIME_MAX {
                 break;
             }

@@ -222,8 +222,12 @@ fn a_client_that_gives_up_on_two_disks_that_hang_gets_other_stores_next_time() {
     let put_many = || files.cluster.block_on(join_all((0..64).map(put)));
     std::fs::write(&slow_disk, "").unwrap();
     assert!(put_many().contains(&None));
-    // The first of these may come before the node has noticed the closed connections.
-    assert!((0..2).any(|_| put_many() == [Some(200); 64]));
+    // Clients pause before they try again. No answer shows when the node has noticed the closed connections.
+    let try_again = |_| {
+        std::thread::sleep(Duration::from_secs(1));
+        put_many() == [Some(200); 64]
+    };
+    assert!((0..2).any(try_again));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Where copies go, how fast they are made anew, and what `defish status` says meanwhile.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -10,8 +11,10 @@ use defish_core::keeper::pause_beside_clients;
 use defish_core::model::{self, Going, Holder, Order, PutFile, Question, Reply, StoreGoes};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
+use crate::clients::new_key;
 use crate::cluster::Process;
 use crate::files::{Files, SOON, ask, have_copies, order, parts, stores};
+use crate::s3::{Client, Request};
 
 /// A process that ends when this is dropped, also if the test fails.
 struct Running(Child);
@@ -32,10 +35,22 @@ fn await_three_copies(files: &Files) {
 #[test]
 fn repair_is_slow_only_while_some_node_serves_a_client() {
     const BYTES: usize = 40 << 20;
+    const SMALL_FILES: u32 = 320;
     let mut files = Files::started(3);
     let here = files.file("here");
     std::fs::write(&here, vec![7; BYTES]).unwrap();
     files.says(1, &["put", &here, "photos/film"]);
+    let at = (files.cluster.node(1).ip, 6006).into();
+    let mut client = Client::new(at, new_key(&files, 1), SOON);
+    for number in 0..SMALL_FILES {
+        let put = Request {
+            method: "PUT",
+            path: &format!("/photos/{number}"),
+            body: &[7; 2000],
+            ..Request::default()
+        };
+        assert_eq!(files.cluster.block_on(client.ask(put)).unwrap().status, 200);
+    }
     await_three_copies(&files);
     // Empties the disk of node 3. Returns the last words of that node about copying, and the time from then until it has the file.
     let refill = |files: &mut Files| {
@@ -82,6 +97,16 @@ fn repair_is_slow_only_while_some_node_serves_a_client() {
         is_still_served && time >= pause_beside_clients(BYTES as u64),
         "{time:?}"
     );
+    // Small parts come in groups, and the pauses of the last group follow its copies.
+    let copies = files.cluster.data(3).join("files/parts").read_dir();
+    let copies = copies.unwrap().map(|it| it.unwrap().metadata().unwrap());
+    let small = copies.filter(|it| it.len() < BYTES as u64);
+    let dates = BTreeSet::from_iter(small.map(|it| it.created().or(it.modified()).unwrap()));
+    let time = dates
+        .last()
+        .unwrap()
+        .duration_since(*dates.first().unwrap());
+    assert!(time.unwrap() >= pause_beside_clients(0) * (SMALL_FILES - 32));
 
     await_quiet(&files);
     let (said, _) = refill(&mut files);

@@ -41,9 +41,10 @@ impl Keeper {
             Job::Copy(_, _, sources) => sources.len(),
             Job::Check(..) | Job::CheckArrived(..) | Job::Identify(..) => COPIES,
         };
-        // Small copies of one rank stay together, so that they fill their groups.
+        // Small copies of one rank stay together, so that they fill their groups. They come first, because checks of new parts have
+        // the same rank as a move, and more of those may come all the time.
         self.jobs
-            .sort_by_key(|(job, _)| (rank(job), is_small_copy(job)));
+            .sort_by_key(|(job, _)| (rank(job), !is_small_copy(job)));
         let (mut chosen, mut bytes) = (Vec::new(), 0);
         while bytes < BYTES_AT_ONCE
             && let Some((job, _)) = self.jobs.get(chosen.len())

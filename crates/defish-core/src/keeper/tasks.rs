@@ -14,7 +14,7 @@ pub enum Task {
     /// List the parts on the disk from the first to the second id, both included, in order, and no more than the third number:
     /// [`Done::Disk`]. Only names that are synced count. What is not in the list is reported as lost.
     List(u64, u64, usize),
-    /// Do these jobs in order: at least the first, and as many as there is time for. [`Done::Worked`].
+    /// Do these jobs in order, or [in groups](super::in_groups): at least the first, and as many as there is time for. [`Done::Worked`].
     Work(Vec<Job>),
     /// Put this into the log: [`Done::Answer`]. If nobody knows whether it got there: [`Done::Failed`].
     Send(Report),

@@ -414,8 +414,23 @@ fn small_copies_are_made_together_and_the_scarcest_still_come_first() {
     let groups = in_groups(&jobs)
         .into_iter()
         .map(|it| (it[0].id(), it.len()));
-    let expected = [(99, 1), (0, 1), (20, 1), (10, 1), (22, 16), (4, 4)];
+    let expected = [(99, 1), (0, 16), (5, 5), (20, 1), (10, 1)];
     assert_eq!(Vec::from_iter(groups), expected);
+}
+
+#[test]
+fn new_parts_do_not_keep_a_part_from_moving() {
+    let part = |size| Part {
+        size,
+        ..Part::default()
+    };
+    for size in [1, 1 << 20] {
+        let mut keeper = keeper_among(1, [500; 4]);
+        let moving = Job::Copy(1, part(size), vec![2, 3, 4]);
+        let arrived = Job::CheckArrived(2, part(BYTES_AT_ONCE));
+        keeper.jobs = vec![(moving.clone(), None), (arrived, None)];
+        assert_matches!(keeper.begin_jobs(Duration::ZERO), Task::Work(jobs) if jobs[0] == moving);
+    }
 }
 
 #[test]

@@ -34,7 +34,7 @@ pub struct LocalState {
     state: Reader,
     /// To [`confirm_reads`].
     waiting: mpsc::Sender<oneshot::Sender<()>>,
-    /// Lists have a queue of their own, so that they hold up neither repairs nor the ends of uploads.
+    /// Lists of names have a queue of their own, so that they hold up neither repairs nor the ends of uploads.
     lists: Arc<Semaphore>,
     other_pages: Arc<Semaphore>,
 }
