@@ -136,7 +136,7 @@ impl Reads {
                     true => {
                         "the other voters did not confirm in time that this node leads".to_owned()
                     }
-                    // While the disk of a follower hangs, its messages wait for that disk, and the leader does not get them.
+                    // A follower whose disk hangs cannot store a new term, and sends nothing until it has.
                     false => format!(
                         "the leader, {}, did not confirm the read in time: {refusal}. If other nodes serve reads, check the disk and \
                          the network of this node",
