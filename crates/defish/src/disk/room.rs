@@ -34,8 +34,8 @@ impl Disk {
     }
 
     /// Whether a part has waited longer than [`WRITE_DEADLINE`], and still waits. Such a disk may answer reads, so its store does not
-    /// count as away. It only takes no new parts.
-    pub(super) fn do_writes_hang(&self) -> bool {
+    /// count as away. It only takes no new parts. This function also logs that.
+    pub fn do_writes_hang(&self) -> bool {
         let oldest = locked(&self.writes).iter().find_map(Weak::upgrade);
         let hangs = oldest.is_some_and(|begun| begun.elapsed() >= WRITE_DEADLINE);
         if hangs {
