@@ -85,7 +85,8 @@ impl Program for Defish {
         "defish"
     }
 
-    /// Not true of a large deletion on a slow disk: see "Slow disks" in `OPERATIONS.md`. But a switch of threads would slow every write.
+    /// Nearly all commands are quick, and a switch of threads would slow every write. The exception is a large deletion on a slow disk:
+    /// see "Slow disks" in `crates/defish/OPERATIONS.md`.
     fn is_quick(&self) -> bool {
         true
     }

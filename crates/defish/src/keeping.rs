@@ -119,7 +119,7 @@ impl Node {
         let begun = Instant::now();
         let mut results = Vec::new();
         for group in in_groups(&jobs) {
-            // Each job of a group would pause at the same time as the others. So all their pauses follow the group.
+            // If the jobs of a group paused themselves, their pauses would overlap. So this loop pauses for all of them afterwards.
             let pauses_later = is_slow && group.len() > 1;
             let perform = |job| self.perform(job, reachable, is_slow && !pauses_later);
             results.extend(join_all(group.iter().cloned().map(perform)).await);

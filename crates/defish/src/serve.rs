@@ -301,7 +301,7 @@ async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result
 async fn watch_folder(disk: &Arc<Disk>) -> Result<()> {
     loop {
         tokio::time::sleep(FOLDER_PAUSE).await;
-        // Only for its line in the log. The keeper may hang, too, and perhaps no upload comes.
+        // This logs a write that hangs. Uploads and the keeper do that, too, but there may be no upload, and the keeper may hang itself.
         disk.do_writes_hang();
         disk.run(Disk::check_in_place).await?;
     }

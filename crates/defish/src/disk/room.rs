@@ -34,7 +34,7 @@ impl Disk {
     }
 
     /// Whether a part has waited longer than [`WRITE_DEADLINE`], and still waits. Such a disk may answer reads, so its store does not
-    /// count as away. It only takes no new parts. This function also logs that.
+    /// count as away. It only refuses new parts. If so, this function also logs an error.
     pub fn do_writes_hang(&self) -> bool {
         let oldest = locked(&self.writes).iter().find_map(Weak::upgrade);
         let hangs = oldest.is_some_and(|begun| begun.elapsed() >= WRITE_DEADLINE);

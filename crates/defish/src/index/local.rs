@@ -20,7 +20,7 @@ const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(1);
 /// How many wait for that at the same time. Others wait until there is room.
 const CONFIRMED_AT_ONCE: usize = 1024;
 
-/// So many lists are read at the same time, each on a thread of its own, and as many other pages of the index.
+/// A *page* is an answer that needs many records. Each of the two queues reads so many at the same time, each on a thread of its own.
 const PAGES_AT_ONCE: usize = 16;
 
 /// The most threads that read pages.
@@ -34,7 +34,7 @@ pub struct LocalState {
     state: Reader,
     /// To [`confirm_reads`].
     waiting: mpsc::Sender<oneshot::Sender<()>>,
-    /// Lists of names have a queue of their own, so that they hold up neither repairs nor the ends of uploads.
+    /// Lists of names have a queue of their own, so that they hold up neither repairs nor the completion of uploads.
     lists: Arc<Semaphore>,
     other_pages: Arc<Semaphore>,
 }

@@ -63,7 +63,7 @@ impl<V: Clone> Tree<V> {
         before
     }
 
-    /// The keys from this one on, in order. It searches the tree once for each leaf, and not before a key of that leaf is wanted.
+    /// The keys from this one on, in order. It searches the tree for the first key, and again only at the end of each leaf.
     pub fn from<'t>(
         &'t self,
         from: Bound<&[u8]>,

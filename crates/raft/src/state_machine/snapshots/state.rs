@@ -87,7 +87,7 @@ impl Snapshots {
             let _permit = permit;
             let written = snapshots.write_in_temp_folder(taken, &mut wanted).await;
             if let Err(unwanted) = wanted.reply.send(written) {
-                // Closing a file that has no name frees all its blocks.
+                // The file is unlinked, so closing it frees all its blocks. That can take seconds.
                 spawn_blocking(move || drop(unwanted));
             }
         });
