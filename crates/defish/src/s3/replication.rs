@@ -64,13 +64,13 @@ struct Target {
 
 /// The stores whose acknowledgements an upload still needs. If it ends without them after a long wait, they count as failed, so the
 /// client's next attempt goes to other stores. That also happens if the client gives up first.
-struct Awaited {
-    node: Node,
+struct Awaited<'n> {
+    node: &'n Node,
     stores: Vec<u64>,
     since: Instant,
 }
 
-impl Drop for Awaited {
+impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         if self.since.elapsed() >= STORE_PAUSE {
             for store in &self.stores {
@@ -212,7 +212,7 @@ impl Replication {
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
         let mut awaited = Awaited {
-            node: self.node.clone(),
+            node: &self.node,
             stores: awaited,
             since: begun,
         };
