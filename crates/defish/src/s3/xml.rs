@@ -96,23 +96,20 @@ impl Xml {
 impl fmt::Write for Xml {
     /// Adds text.
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        // Most text needs no escapes, and a list has thousands of texts.
-        if !text
-            .bytes()
-            .any(|it| matches!(it, b'&' | b'<' | b'>' | b'\r'))
-        {
-            return self.0.write_str(text);
+        // Most text needs no escapes, and is copied in one piece.
+        let mut copied = 0;
+        for (at, byte) in text.bytes().enumerate() {
+            let escape = match byte {
+                b'&' => "&amp;",
+                b'<' => "&lt;",
+                b'>' => "&gt;",
+                b'\r' => "&#13;",
+                _ => continue,
+            };
+            self.0.extend([&text[copied..at], escape]);
+            copied = at + 1;
         }
-        for c in text.chars() {
-            match c {
-                '&' => self.0.push_str("&amp;"),
-                '<' => self.0.push_str("&lt;"),
-                '>' => self.0.push_str("&gt;"),
-                '\r' => self.0.push_str("&#13;"),
-                c => self.0.push(c),
-            }
-        }
-        Ok(())
+        self.0.write_str(&text[copied..])
     }
 }
 
@@ -131,4 +128,16 @@ pub fn iso_date(date: SystemTime) -> String {
     let mut text = Vec::new();
     let _ = Timestamp::from(date).format(TimestampFormat::DateTime, &mut text);
     String::from_utf8_lossy(&text).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stays_text() {
+        let mut xml = Xml(String::new());
+        xml.add("Key", "<ü>&&é\r\n'\"猫");
+        assert_eq!(xml.0, "<Key>&lt;ü&gt;&amp;&amp;é&#13;\n'\"猫</Key>");
+    }
 }
