@@ -301,8 +301,8 @@ async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result
 async fn watch_folder(disk: &Arc<Disk>) -> Result<()> {
     loop {
         tokio::time::sleep(FOLDER_PAUSE).await;
-        // This logs a write that hangs. Uploads and the keeper do that, too, but there may be no upload, and the keeper may hang itself.
-        disk.do_writes_hang();
+        // The keeper cannot do this, because it may hang itself.
+        disk.log_hanging_write();
         disk.run(Disk::check_in_place).await?;
     }
 }

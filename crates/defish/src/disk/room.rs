@@ -34,15 +34,18 @@ impl Disk {
     }
 
     /// Whether a part has waited longer than [`WRITE_DEADLINE`], and still waits. Such a disk may answer reads, so its store does not
-    /// count as away. It only refuses new parts. If so, this function also logs an error.
+    /// count as away. It refuses new parts, and counts as full.
     pub fn do_writes_hang(&self) -> bool {
         let oldest = locked(&self.writes).iter().find_map(Weak::upgrade);
-        let hangs = oldest.is_some_and(|begun| begun.elapsed() >= WRITE_DEADLINE);
-        if hangs {
-            let why = "a part has waited too long for the disk, which counts as full until that part is written";
+        oldest.is_some_and(|begun| begun.elapsed() >= WRITE_DEADLINE)
+    }
+
+    /// Logs an error if [`Disk::do_writes_hang`].
+    pub fn log_hanging_write(&self) {
+        if self.do_writes_hang() {
+            let why = "a part has waited too long for the disk, which takes no new parts until that one is written";
             self.log_failure("write to", &self.folder, &io::Error::other(why));
         }
-        hangs
     }
 
     pub(super) fn has_failed_lately(&self, now: Instant) -> bool {
