@@ -34,13 +34,13 @@ mod tests;
 mod walks;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{mem, time::Duration};
+use std::{iter::zip, mem, time::Duration};
 
 pub use self::jobs::in_groups;
 pub use self::pace::{Pace, pause_beside_clients};
 pub use self::reports::{REPORT_AGE_MAX_MS, has_stopped_reporting, is_away, rank_in_report};
 pub use self::tasks::{Around, Done, Job, OnDisk, Task};
-use crate::limits::{FULL_FOR_REPAIR, RECORDS, has_room};
+use crate::limits::{ARRIVED_PARTS, FULL_FOR_REPAIR, RECORDS, has_room};
 use crate::model::{Part, Reply, Report, Started, Take};
 
 /// The keeper adds this to the host's clock, which may begin at zero: a store may have been missing since before this start.
@@ -174,6 +174,10 @@ impl Keeper {
                 for id in &self.arrived {
                     self.undecided.remove(id);
                 }
+                // During a long repair, clients may write faster than the keeper asks about their parts.
+                while self.arrived.len() > ARRIVED_PARTS {
+                    self.arrived.pop_first();
+                }
                 // If another cluster used this disk before, and all its parts are moved away, the disk gets this cluster's id.
                 if self.is_foreign_disk && self.report.compared && self.undecided.is_empty() {
                     self.is_foreign_disk = false;
@@ -202,10 +206,7 @@ impl Keeper {
             Done::Disk(disk) => self.compare_with_page(now, &disk),
             // Step 6: the index has said for each such part whether it may be deleted. Run the jobs: copy, verify, delete.
             Done::Answer(Reply::Disposals(disposals)) => {
-                for (id, disposal) in mem::take(&mut self.unrecorded)
-                    .into_iter()
-                    .zip(disposals.disposals)
-                {
+                for (id, disposal) in zip(mem::take(&mut self.unrecorded), disposals.disposals) {
                     let job = self.job_for_unrecorded(id, disposal);
                     self.jobs.extend(job);
                 }

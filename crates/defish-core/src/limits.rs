@@ -58,6 +58,9 @@ pub const READING_TIME: Duration = Duration::from_secs(3600);
 /// One entry changes, and one page has, about so many records, so that `Execute` and queries are quick.
 pub const RECORDS: usize = 1000;
 
+/// A store remembers so many new parts until it has asked the log about them. It finds the others when it goes through its whole disk.
+pub const ARRIVED_PARTS: usize = 100_000;
+
 /// A page of open uploads ends when it has passed over so many complete ones, whose records stay for [`COMPLETE_TIME`]. The number is
 /// high because the page may then be empty, and some programs do not ask for the next one.
 pub const SKIPPED_UPLOADS: usize = 100_000;

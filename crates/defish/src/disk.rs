@@ -191,10 +191,8 @@ impl Disk {
         let is_replaced = is_other(".", &self.lock) || is_other("parts", &self.parts_folder);
         if is_replaced || ["mark", "parts", "incoming"].into_iter().any(is_gone) {
             let what = "was replaced, or something in it was removed: the file store begins again";
-            return Err(io::Error::other(format!(
-                "{} {what}",
-                self.folder.display()
-            )));
+            let folder = self.folder.display();
+            return Err(io::Error::other(format!("{folder} {what}")));
         }
         Ok(())
     }

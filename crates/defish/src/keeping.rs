@@ -100,6 +100,7 @@ impl Node {
             reachable: reachable.iter().map(|store| store.id).collect(),
             stores,
             disk: self.disk.run(Disk::room_to_report).await?,
+            do_writes_hang: self.disk.do_writes_hang(),
             arrived: self.disk.take_arrived(),
             has_new_damage: self.disk.take_new_damage(),
             has_aside,
@@ -355,14 +356,8 @@ impl Node {
 
     /// Writes `good` bytes, if another store has given them, over damaged ones. Returns whether that has succeeded.
     async fn repair(&self, id: u64, piece: Piece, at: u64, good: Result<Bytes>) -> bool {
-        let written = async {
-            let (disk, good) = (&self.disk, good?);
-            anyhow::Ok(
-                disk.run(move |it| it.overwrite(id, piece, at, &good))
-                    .await?,
-            )
-        };
-        let written = written.await;
+        let write = |good: Bytes| self.disk.run(move |it| it.overwrite(id, piece, at, &good));
+        let written = async { anyhow::Ok(write(good?).await?) }.await;
         let result = match &written {
             Ok(()) => "is repaired".to_owned(),
             Err(why) => format!("cannot be repaired now, and the copy is kept: {why:#}"),

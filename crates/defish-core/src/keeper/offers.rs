@@ -60,10 +60,7 @@ impl Keeper {
             true => (periods_stuck as usize).max(self.count_failing(part, due.clone())),
             false => 0,
         };
-        let due: Vec<u64> = due
-            .map(|store| store.id)
-            .take(COPIES + extra_stores)
-            .collect();
+        let due = Vec::from_iter(due.map(|it| it.id).take(COPIES + extra_stores));
         let others = part.holders.iter().filter(|holder| !due.contains(holder));
         let instead_of = others.max_by_key(|holder| !self.around.reachable.contains(holder));
         let is_wanted = part.holders.len() < COPIES || instead_of.is_some();

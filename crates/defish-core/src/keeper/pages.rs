@@ -20,6 +20,8 @@ impl Keeper {
         self.unrecorded.clear();
         self.jobs.clear();
         match self.page_from {
+            // The disk only seems full. A walk would skip the scarcest parts, and delete the bytes that running downloads need.
+            _ if self.around.do_writes_hang => Task::Rest(self.pace.rest),
             Some(from) => Task::Ask(Question::PartsFrom(from)),
             None => self.ask_what_may_be_deleted(now),
         }
@@ -120,10 +122,7 @@ impl Keeper {
         }
         let (delete, is_file_deleted) = ((Job::Delete(id), None), disposal.ended);
         let is_undecided = !self.has_seen_disk || self.undecided.contains(&id);
-        let is_holder = disposal
-            .part
-            .as_ref()
-            .is_some_and(|it| it.is_on(self.store));
+        let is_holder = matches!(&disposal.part, Some(it) if it.is_on(self.store));
         let is_own = has_just_arrived || (is_holder && id >= self.first_own_id);
         let may_be_foreign = self.is_foreign_disk && !is_own && is_undecided;
         if !disposal.may_delete {

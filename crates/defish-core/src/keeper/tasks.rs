@@ -54,6 +54,8 @@ pub struct Around {
     pub reachable: BTreeSet<u64>,
     /// The size of this store's disk, and what is free.
     pub disk: (u64, u64),
+    /// The disk has not finished a write for a long time. It counts as full meanwhile, so `disk` says that nothing is free.
+    pub do_writes_hang: bool,
     /// Parts that have arrived since the last time.
     pub arrived: Vec<u64>,
     /// Since the last time, a reader has found a copy on this disk damaged or gone.

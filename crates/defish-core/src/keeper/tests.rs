@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use super::{jobs::BYTES_AT_ONCE, *};
-use crate::limits::{COPIES, RECORDS};
+use crate::limits::{ARRIVED_PARTS, COPIES, RECORDS};
 use crate::model::*;
 
 #[test]
@@ -20,6 +20,36 @@ fn a_disk_that_has_become_full_or_has_room_again_is_reported_at_once() {
     };
     let reported = [500, 400, 200, 150, 50, 40, 300].map(is_reported);
     assert_eq!(reported, [true, false, true, false, true, false, true]);
+}
+
+#[test]
+fn a_walk_waits_on_its_page_while_writes_hang() {
+    let mut keeper = keeper_among(1, [500; 4]);
+    let mut task_after_report = |do_writes_hang| {
+        let around = Around {
+            disk: (1000, if do_writes_hang { 0 } else { 500 }),
+            do_writes_hang,
+            ..keeper.around.clone()
+        };
+        let report = keeper.next(Duration::ZERO, Done::Around(around));
+        assert_matches!(report, Task::Send(_));
+        keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())))
+    };
+    assert_matches!(task_after_report(true), Task::Rest(_));
+    assert_eq!(task_after_report(false), Task::Ask(Question::PartsFrom(0)));
+}
+
+#[test]
+fn the_keeper_remembers_only_the_newest_of_very_many_new_parts() {
+    let (mut keeper, most) = (keeper_among(1, [500; 4]), ARRIVED_PARTS as u64);
+    for arrived in [0..most, most..most + 5] {
+        let around = Around {
+            arrived: arrived.collect(),
+            ..keeper.around.clone()
+        };
+        keeper.next(Duration::ZERO, Done::Around(around));
+    }
+    assert!(keeper.arrived.into_iter().eq(5..most + 5));
 }
 
 #[test]

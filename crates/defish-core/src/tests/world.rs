@@ -437,6 +437,7 @@ impl World {
                     stores,
                     reachable: up,
                     disk: (DISK, node.free()),
+                    do_writes_hang: false,
                     arrived: std::mem::take(&mut node.arrived),
                     has_new_damage: false,
                     has_aside: !node.disk.aside.is_empty(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use defish_core::limits::{COPIES, FULL_FOR_UPLOADS, TRANSFERS, has_room};
+use defish_core::limits::{ARRIVED_PARTS, COPIES, FULL_FOR_UPLOADS, TRANSFERS, has_room};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::{runtime::Handle, time::timeout};
@@ -16,9 +16,6 @@ use wire::task::spawn_blocking;
 use super::{Disk, exit_unless_synced, room::WriteTimer};
 use crate::label::{LABEL_BYTES_MAX, Label};
 use crate::locked;
-
-/// So many parts can wait for the keeper's next look. It finds the others when it goes through the whole disk.
-const ARRIVED_MAX: usize = 100_000;
 
 /// So many parts can be on their way to this disk. Each keeps about [`WRITE_BYTES`] in memory until the disk takes them, even if its
 /// sender has given up. When all gateways are busy with uploads, a store gets [`COPIES`] times [`TRANSFERS`] on average.
@@ -246,7 +243,7 @@ impl Arriving {
         if result.is_ok() || (was_there && !locked(&self.disk.ids).contains_key(&self.id)) {
             locked(&self.disk.ids).insert(self.id, None);
             let mut arrived = locked(&self.disk.arrived);
-            if arrived.len() < ARRIVED_MAX {
+            if arrived.len() < ARRIVED_PARTS {
                 arrived.push(self.id);
             }
         }
