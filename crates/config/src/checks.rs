@@ -91,12 +91,12 @@ pub(crate) fn hosts(value: &Vec<String>) -> Result<(), String> {
     require(value.len() <= INTRODUCERS_MAX && are_hosts, wanted)
 }
 
-/// Takes `host`, `host:port`, an IPv6 address or `[IPv6]:port` apart. `None` if the text is none of these.
+/// Takes `host`, `host:port`, an IPv6 address with or without brackets, or `[IPv6]:port` apart. `None` if the text is none of these.
 pub(crate) fn split_host(text: &str) -> Option<(String, Option<u16>)> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Some((ip.to_string(), None));
     }
-    let (host, port) = match text.rsplit_once(':') {
+    let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
         None => (text, None),
         Some((host, port)) => (host, Some(port.parse::<NonZeroU16>().ok()?.get())),
     };

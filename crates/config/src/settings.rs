@@ -133,7 +133,7 @@ settings! {
     advertise_ip: Option<IpAddr> = "AdvertiseIp", None, "IP", advertise_ip;
     /// With an empty disk, this node may found a cluster, if it is also the first of `Introducers`.
     introducer: bool = "Introducer", false, "true/false", any;
-    /// Where members are looked for at first, `host`, `host:port` (of gossip) or `[IPv6]:port`; the first one alone may found a cluster.
+    /// Where members are looked for at first, `host`, `host:port` (of gossip), an IPv6 address or `[IPv6]:port`; the first one alone may found a cluster.
     introducers: Vec<String> = "Introducers", vec!["introducer".to_owned(), "worker".to_owned()], "list", hosts;
 
     /// Gossip between the `member` daemons, UDP.

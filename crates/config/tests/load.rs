@@ -342,7 +342,7 @@ fn bounds_of_single_values() {
     }
     for (name, text) in [
         ("LogLevel", "info,raft::core=debug"),
-        ("Introducers", "[::1]:6000,::1,10.0.0.1:7,a_b.c"),
+        ("Introducers", "[::1]:6000,::1,[::2],10.0.0.1:7,a_b.c"),
         ("Introducers", ""),
         ("AdvertiseIp", ""),
         ("StateMachineSocket", "/run/machine.sock"),
