@@ -10,6 +10,7 @@ import pytest
 
 from leeky import AsyncClient, Client, LeekyError, NotFound, NotWritten, OutcomeUnknown, Refused, calls, wire
 from leeky.calls import AskAll, Failure, Resolve, Sleep
+from leeky.client import _hosts
 
 REFUSED = Failure("connection refused", is_refused=True)
 SILENT = Failure.from_status("DEADLINE_EXCEEDED", "", ())
@@ -417,3 +418,10 @@ def test_random_troubles():
             if end is NotWritten:
                 assert entry not in cluster.entries
     assert ends == {None, NotWritten, OutcomeUnknown}
+
+
+def test_endpoints_are_written_as_for_raft_client():
+    found = _hosts("a.b, 10.0.0.1:7, fd00::1, [fd00::2], [fd00::3]:7")
+    assert found == [("a.b", 6004), ("10.0.0.1", 7), ("fd00::1", 6004), ("fd00::2", 6004), ("fd00::3", 7)]
+    with pytest.raises(ValueError, match="is no endpoint"):
+        _hosts("a:b:7")

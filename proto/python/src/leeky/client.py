@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from ipaddress import IPv6Address
 from typing import Any
 
 import grpc
@@ -43,7 +44,10 @@ def _hosts(endpoints: str | None) -> list[tuple[str, int]]:
     """Host and port of each endpoint."""
     hosts = []
     for endpoint in (endpoints or os.environ.get("RAFT_ENDPOINTS") or "127.0.0.1").split(","):
-        found = _ENDPOINT.fullmatch(endpoint.strip())
+        text = endpoint.strip()
+        with suppress(ValueError):
+            text = f"[{IPv6Address(text)}]"  # Without a port, it needs no brackets.
+        found = _ENDPOINT.fullmatch(text)
         if not found:
             raise ValueError(
                 f"{endpoint!r} is no endpoint: write host, host:port or [IPv6]:port, and commas between them"
