@@ -1,9 +1,10 @@
 //! Writes a log line for each event, under the names that people search for.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use member_core::{DecodeError, Event, Metadata, NodeId, Record};
+use member_core::{DecodeError, Event, Incarnation, Metadata, NodeId, Record};
 use tracing::{debug, error, info, warn};
 
 /// How many lines about refused packets are written per [`REFUSAL_WINDOW`]. Anybody can cause such lines, so the
@@ -11,12 +12,17 @@ use tracing::{debug, error, info, warn};
 const MAX_REFUSAL_LINES: u32 = 20;
 const REFUSAL_WINDOW: Duration = Duration::from_secs(10);
 
+/// How many requests to join, and answers to them, are remembered: see [`EventLog::is_repeated_join`].
+const MAX_JOINS_REMEMBERED: usize = 4096;
+
 /// Writes log lines, and limits those that anybody can cause.
 pub(crate) struct EventLog {
     window_began: Instant,
     refusals: u32,
     /// When the last line about a second process under this node's id was written, if that is not over.
     collided_at: Option<Instant>,
+    /// The senders of the requests to join that were logged, and (without an incarnation) of the answers.
+    joins: BTreeSet<(NodeId, Option<Incarnation>, SocketAddr)>,
 }
 
 /// A member, as the log names it.
@@ -31,7 +37,22 @@ impl EventLog {
             window_began: Instant::now(),
             refusals: 0,
             collided_at: None,
+            joins: BTreeSet::new(),
         }
+    }
+
+    /// Whether the event is a request to join, or its answer, and was logged before. Members keep asking each address of an introducer
+    /// that no member advertises, because another cluster may be there. A machine with several addresses then answers for ever.
+    fn is_repeated_join(&mut self, event: &Event) -> bool {
+        if self.joins.len() >= MAX_JOINS_REMEMBERED || matches!(event, Event::Orphaned) {
+            self.joins.clear();
+        }
+        let join = match event {
+            Event::Join { record, from, .. } => (record.node_id, Some(record.incarnation), *from),
+            Event::JoinReply { node_id, from, .. } => (*node_id, None, *from),
+            _ => return false,
+        };
+        !self.joins.insert(join)
     }
 
     fn may_write_refusal(&mut self) -> bool {
@@ -50,6 +71,9 @@ impl EventLog {
     /// Writes one event of the SWIM-style gossip protocol to the log. A *boot epoch* is the count of a node's starts, and `who`
     /// formats a member's name and address.
     pub(crate) fn write(&mut self, event: &Event) {
+        if self.is_repeated_join(event) {
+            return;
+        }
         match event {
             Event::JoinSent { addresses } => {
                 debug!("[MEMBER] [JOIN] asked {addresses} addresses to let this node in");
@@ -186,5 +210,23 @@ impl EventLog {
             }
             other => debug!("[MEMBER] {other:?}"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_to_a_join_is_logged_once_until_the_node_is_orphaned() {
+        let reply = |node| Event::JoinReply {
+            node_id: NodeId(node),
+            from: ([10, 0, 0, 1], 6000).into(),
+            rejoin: false,
+        };
+        let mut log = EventLog::new();
+        let events = [reply(1), reply(1), reply(2), Event::Orphaned, reply(1)];
+        let repeated = events.map(|it| log.is_repeated_join(&it));
+        assert_eq!(repeated, [false, true, false, false, false]);
     }
 }
