@@ -270,8 +270,11 @@ impl Driver {
             // Which of the introducers is this node itself may have changed, too.
             self.use_introducers();
         }
-        // Two status messages, each empty if all is well: a wrong `BindIp`, and the nodes that do not answer the JOIN.
-        let trouble = self.own_address.trouble(live_members).unwrap_or_default();
+        // Two status messages, each empty if all is well: a node that cannot be reached, and the nodes that do not answer the JOIN.
+        let trouble = self
+            .own_address
+            .trouble(ip, live_members)
+            .unwrap_or_default();
         let waits_for = self.join_status();
         self.report(waits_for, trouble);
     }
@@ -311,7 +314,7 @@ impl Driver {
     }
 
     /// Publishes two status messages for operators to the other tasks; each is empty if all is well. `waits_for` lists the
-    /// nodes that do not answer this node's request to join. `trouble` names a setting that makes other nodes unreachable. Both
+    /// nodes that do not answer this node's request to join. `trouble` says what makes other nodes unreachable. Both
     /// are logged when one of them changes, and again at the interval [`REMINDER`].
     fn report(&mut self, waits_for: String, trouble: String) {
         let published = self.publisher.borrow();

@@ -3,11 +3,11 @@
 //! so the daemon checks it regularly. The check sends nothing.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::{fs, io, time::Duration};
 
 use config::Config;
 use tokio::time::timeout;
-use wire::has_address;
+use wire::{has_address, listen::descriptors};
 
 /// How long the lookup of this machine's own name may take. After that the daemon goes on without the answer.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +19,15 @@ const OUTSIDE: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
 ];
+
+/// Linux lists the IPv6 addresses of this machine here. The first word of a line is an address, and the fifth has its flags.
+const IPV6_TABLE: &str = "/proc/net/if_inet6";
+/// The flag of an address that the machine replaces regularly, for privacy (RFC 8981).
+const TEMPORARY: u128 = 0x01;
+/// The flags of an address that is a duplicate, is about to end, or is still being checked.
+const UNUSABLE: u128 = 0x08 | 0x20 | 0x40;
+/// The flag of an address without a time limit, such as one that a person has set.
+const PERMANENT: u128 = 0x80;
 
 /// Finds this node's own address. See the module.
 #[derive(Debug, Clone)]
@@ -93,16 +102,14 @@ impl OwnAddress {
         choose(advertised, &sources, rand::random())
     }
 
-    /// The address from which this machine would send to `other`. Connecting a UDP socket sends nothing: the kernel
-    /// only chooses the address.
+    /// The address from which this machine would send to `other`, or the stable one that belongs to it.
     fn source_for(&self, other: IpAddr) -> Option<IpAddr> {
-        let any: IpAddr = match other {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((other, 9)).ok()?;
-        let ip = socket.local_addr().ok()?.ip();
+        let mut ip = route_source(other).ok()?;
+        if let IpAddr::V6(source) = ip {
+            // Other systems have no such table.
+            let table = fs::read_to_string(IPV6_TABLE).unwrap_or_default();
+            ip = stable_address(source, &table).unwrap_or(source).into();
+        }
         self.is_reachable(ip).then_some(ip)
     }
 
@@ -130,10 +137,11 @@ impl OwnAddress {
         }
     }
 
-    /// A warning for operators if the setting `BindIp` cuts this node off: this machine has lost that address, or one of the
-    /// live `members` (name and address) uses an IP version that the socket cannot send to. `None` if all is well.
+    /// A warning for operators if this node is cut off: this machine has lost the address `BindIp`, or one of the live `members`
+    /// (name and address) uses an IP version that the socket or the machine cannot send to. `None` if all is well.
     pub(crate) fn trouble<'a>(
         &self,
+        advertised: IpAddr,
         members: impl IntoIterator<Item = (&'a str, SocketAddr)>,
     ) -> Option<String> {
         let bind_ip = self.bind_ip;
@@ -143,13 +151,51 @@ impl OwnAddress {
                  this one. Set BindIp to 0.0.0.0 or ::, and this node follows its machine to any address"
             ));
         }
-        let mut members = members.into_iter();
-        let (name, address) = members.find(|(_, address)| !self.can_send_to(address.ip()))?;
-        Some(format!(
-            "{name} is at {address}, where this node cannot reach it: BindIp is {bind_ip}. Set BindIp to ::, \
-             which speaks IPv6 and IPv4"
+        let members = Vec::from_iter(members);
+        if let Some((name, address)) = members.iter().find(|it| !self.can_send_to(it.1.ip())) {
+            return Some(format!(
+                "{name} is at {address}, where this node cannot reach it: BindIp is {bind_ip}. Set BindIp to ::, \
+                 which speaks IPv6 and IPv4"
+            ));
+        }
+        // A node that has both versions may answer this one, and advertise an address of the other version.
+        let (name, address) = members
+            .iter()
+            .find(|it| it.1.is_ipv4() != advertised.is_ipv4())?;
+        let error = route_source(address.ip()).err()?;
+        let version = if advertised.is_ipv4() { 4 } else { 6 };
+        let is_cut_off = !advertised.is_loopback() && !descriptors::are_short(&error);
+        is_cut_off.then(|| format!(
+            "{name} is at {address}, and this machine has no route to it. Add one, or set AdvertiseIp on all nodes to an IPv{version} address"
         ))
     }
+}
+
+/// The address from which this machine would send to `other`. Connecting a UDP socket sends nothing: the kernel only chooses the
+/// address.
+fn route_source(other: IpAddr) -> io::Result<IpAddr> {
+    let any: IpAddr = match other {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((other, 9))?;
+    Ok(socket.local_addr()?.ip())
+}
+
+/// If `source` is a temporary address, returns a stable one of the same /64 network. `table` is the text of [`IPV6_TABLE`].
+fn stable_address(source: Ipv6Addr, table: &str) -> Option<Ipv6Addr> {
+    let addresses = table.lines().filter_map(|line| {
+        let number = |at| u128::from_str_radix(line.split_whitespace().nth(at)?, 16).ok();
+        number(0).zip(number(4))
+    });
+    let source = source.to_bits();
+    let near = addresses.filter(|(ip, _)| ip >> 64 == source >> 64);
+    near.clone()
+        .find(|(ip, flags)| *ip == source && flags & TEMPORARY != 0)?;
+    let stable = near.filter(|(_, flags)| flags & (TEMPORARY | UNUSABLE) == 0);
+    let (ip, _) = stable.min_by_key(|(ip, flags)| (flags & PERMANENT == 0, *ip))?;
+    Some(ip.into())
 }
 
 /// Chooses this node's address. `sources` has, for each of some other nodes, the address from which this machine
@@ -202,6 +248,23 @@ mod tests {
         assert_eq!(after("10.0.0.1", &both, true), "10.8.0.1");
     }
 
+    #[test]
+    fn only_a_temporary_address_is_replaced_by_a_stable_one_of_its_network() {
+        let table = "\
+            fd000001000000000000000000000001 02 40 00 a0 eth0
+            fd000001000000000000000000000002 02 40 00 c0 eth0
+            fd000001000000000000000000000003 02 40 00 00 eth0
+            fd000001000000000000000000000004 02 40 00 80 eth0
+            fd00000100000000000000000000aaaa 02 40 00 01 eth0
+            fd00000200000000000000000000aaaa 03 40 00 01 eth1
+            fd00000200000000000000000000bbbb 03 40 00 00 eth1
+            fd00000300000000000000000000aaaa 04 40 00 01 eth2";
+        let stable = |source: &str| stable_address(source.parse().unwrap(), table);
+        assert_eq!(stable("fd00:1::aaaa"), "fd00:1::4".parse().ok());
+        assert_eq!(stable("fd00:2::aaaa"), "fd00:2::bbbb".parse().ok());
+        assert_eq!([stable("fd00:3::aaaa"), stable("fd00:1::3")], [None, None]);
+    }
+
     fn node(bind_ip: &str, advertise_ip: Option<&str>) -> OwnAddress {
         OwnAddress {
             bind_ip: ip(bind_ip),
@@ -223,14 +286,15 @@ mod tests {
     fn what_bind_ip_prevents_is_said_with_its_name() {
         let six: SocketAddr = "[fd00::7]:6000".parse().unwrap();
         let four: SocketAddr = "10.0.0.7:6000".parse().unwrap();
-        let said = node("0.0.0.0", None).trouble([("n4", four), ("n6", six)]);
+        let said = node("0.0.0.0", None).trouble(four.ip(), [("n4", four), ("n6", six)]);
         let said = said.unwrap();
         assert!(
             said.contains("n6 is at [fd00::7]:6000") && said.contains("BindIp"),
             "{said}"
         );
-        assert_eq!(node("::", None).trouble([("n4", four), ("n6", six)]), None);
-        let gone = node("192.0.2.9", None).trouble([]).unwrap();
+        let both = [("n6", six), ("n4", SocketAddr::new(ip("127.0.0.1"), 6000))];
+        assert_eq!(node("::", None).trouble(six.ip(), both), None);
+        let gone = node("192.0.2.9", None).trouble(four.ip(), []).unwrap();
         assert!(gone.starts_with("BindIp is 192.0.2.9"), "{gone}");
         assert_eq!(
             node("::", None).on_socket(four).to_string(),

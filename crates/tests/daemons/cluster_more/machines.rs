@@ -96,12 +96,24 @@ impl Machine {
         self.ip(&format!("addr del {address}/{length} dev eth0"));
     }
 
-    fn ip(&self, words: &str) {
+    /// Gives it an IPv6 address, and a temporary one in the same network, from which it sends.
+    pub fn add_with_temporary(&self, address: &str) {
+        let switches =
+            "cd /proc/sys/net/ipv6/conf/eth0 && echo 2 >use_tempaddr && echo 0 >accept_dad";
+        run(self.command("sh").args(["-c", switches]));
+        self.ip(&format!("addr add {address}/64 dev eth0 nodad mngtmpaddr"));
+    }
+
+    /// Runs `ip` with these arguments on the machine.
+    pub fn ip(&self, words: &str) {
+        run(self.command("ip").args(words.split(' ')));
+    }
+
+    fn command(&self, program: &str) -> Command {
         let pid = self.namespace().to_string();
         let mut command = Command::new("nsenter");
-        run(command
-            .args(["--net", "--target", &pid, "ip"])
-            .args(words.split(' ')));
+        command.args(["--net", "--target", &pid, program]);
+        command
     }
 }
 
