@@ -152,8 +152,10 @@ async fn serve_files(
 ) -> Result<()> {
     let folder = config.data_dir.join(FOLDER);
     let disk = Arc::new(spawn_blocking(move || Disk::open(&folder)).await??);
-    // The first of the local addresses at which this node's Raft daemon can be reached.
-    let own_raft = wire::own_places(config.bind_ip, config.rpc_port)[0];
+    // Where this node's Raft daemon can be reached. A machine may have only one of the two loopback addresses.
+    let places = wire::own_places(config.bind_ip, config.rpc_port);
+    let own_raft = places.iter().find(|it| wire::has_address(it.ip()));
+    let own_raft = *own_raft.unwrap_or(&places[0]);
     // This node's id and name, its address, and the cluster's id.
     let (member, ip, cluster) = await_cluster(&config, own_raft).await;
     let security = Security::read(&config, &member, ip)?;

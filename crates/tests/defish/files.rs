@@ -87,7 +87,9 @@ impl Files {
     pub fn s3(&self, node: usize) -> String {
         let is_secure = self.cluster.node(node).data.join(AUTHORITY).exists();
         let scheme = if is_secure { "https" } else { "http" };
-        format!("{scheme}://{}:6006", self.cluster.address(node).ip())
+        let mut address = self.cluster.address(node);
+        address.set_port(6006);
+        format!("{scheme}://{address}")
     }
 
     /// Makes a key, with which [`Files::run`] signs from now on.

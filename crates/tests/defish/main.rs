@@ -678,3 +678,33 @@ fn stores_are_found_when_their_addresses_change_while_they_run() {
         .cluster
         .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
 }
+
+/// Containers often have IPv6 sockets, and no `::1`.
+#[test]
+fn stores_work_on_ipv6_with_only_one_of_the_two_loopback_addresses() {
+    use cluster_more::{machines::Wire, namespace};
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "stores_work_on_ipv6_with_only_one_of_the_two_loopback_addresses",
+        );
+    }
+    let (mut wire, mut files) = (Wire::new(), Files::new(3));
+    files.cluster.set("LEEKY_BIND_IP", "::");
+    files.cluster.set("LEEKY_INSECURE", "true");
+    files.cluster.set("LEEKY_INTRODUCERS", "fd00:99::1");
+    let machines = [1, 2, 3].map(|number| {
+        let address = format!("fd00:99::{number}");
+        let (machine, ip) = (wire.machine(&[&address]), address.parse().unwrap());
+        files.cluster.place(number, machine.namespace(), ip);
+        machine
+    });
+    machines[1].ip("addr del ::1/128 dev lo");
+    machines[2].ip("addr del 127.0.0.1/8 dev lo");
+    files.start();
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(2, &["put", &here, "photos/cat.jpg"]);
+    files
+        .cluster
+        .eventually("three copies", SOON, |it| have_copies(it, 3).ok());
+}
