@@ -69,7 +69,7 @@ impl Options {
         let is_secure = endpoint.starts_with("https://");
         ensure!(
             (is_secure || endpoint.starts_with("http://")) && endpoint.parse::<Uri>().is_ok(),
-            "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure"
+            "{endpoint:?} is no address of S3: write http://HOST:6006, or https:// if the cluster is secure. An IPv6 address needs brackets"
         );
         // A path would be taken for the bucket, and the file would be stored under another name.
         ensure!(
