@@ -157,6 +157,10 @@ def files():
     for agent in ("rclone/v1.60", "aiobotocore/2.12.1 md/Botocore#1.34.51 ua/2.0 lang/python#3.11.8"):
         got = answer_to("GET", one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "packed"}), {"User-Agent": agent})
         assert {name: got.getheader(name).encode("latin-1").decode() for name in metadata} == metadata
+    # These would read the bytes as Latin-1, and could not write them again.
+    for agent in ("aws-sdk-js/3.893.0 ua/2.1 lang/js", "Hadoop 3.4.1, aws-sdk-java/2.57.12"):
+        got = answer_to("GET", one.generate_presigned_url("get_object", Params={"Bucket": "one", "Key": "packed"}), {"User-Agent": agent})
+        assert decode_header(got.getheader("x-amz-meta-who")) == [("Zoë".encode(), "utf-8")]
 
 
 def one_chunk(data, trailer, checksum):
@@ -345,6 +349,9 @@ def uploads():
     copied = other.upload_part_copy(**upload, PartNumber=1, CopySource="one/parts", CopySourceRange="bytes=3-6000002")
     assert [it["Size"] for it in one.list_parts(**upload)["Parts"]] == [6000000, 5]
     assert not one.list_parts(**upload, MaxParts=0)["IsTruncated"], "a client would ask for the same page for ever"
+    # Amazon's library for JavaScript goes on until the marker is missing.
+    pages = one.list_parts(**upload), one.list_parts(**upload, PartNumberMarker=2)
+    assert [page.get("NextPartNumberMarker") for page in pages] == [2, None]
     attributes = one.get_object_attributes(Bucket="one", Key="parts", ObjectAttributes=["ObjectParts"], MaxParts=0)
     assert not attributes["ObjectParts"]["IsTruncated"]
     assert [it["Key"] for it in one.list_multipart_uploads(Bucket="one")["Uploads"]] == ["half"]

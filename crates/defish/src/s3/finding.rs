@@ -7,7 +7,7 @@ use s3s::{Body, S3Error, S3Response, S3Result, dto, s3_error};
 use super::access::is_signed;
 use super::checks::{CHECKSUM_TYPE, as_header};
 use super::conditions::Conditions;
-use super::headers::{checksums, describe, metadata_to_latin_1, reads_latin_1, set};
+use super::headers::{checksums, describe, encode_metadata, set};
 use super::request::{Request, Response};
 use crate::{index::IndexError, node::Node, reading::Reading};
 
@@ -34,9 +34,7 @@ impl Node {
         let mut reading = self.begin_reading(path, found, Conditions::of(request))?;
         // The file's metadata: ETag, date, content type and so on.
         let mut headers = describe(&reading.file, &request.params);
-        if request.header("user-agent").is_some_and(reads_latin_1) {
-            metadata_to_latin_1(&mut headers);
-        }
+        encode_metadata(&mut headers, request.header("user-agent").unwrap_or(""));
         // Narrows `reading.range` if the request has a `Range` header or a `partNumber`.
         let is_partial = self
             .select_bytes(request, &mut reading, &mut headers)

@@ -52,23 +52,30 @@ fn encoded_word(text: impl AsRef<[u8]>) -> String {
     format!("=?UTF-8?B?{}?=", BASE64_STANDARD.encode(text))
 }
 
-/// Whether a client is botocore, which `aws` and boto3 use. It writes headers as UTF-8, and reads them as Latin-1. The library
-/// aiobotocore names itself much like it, and fails on a header that is not UTF-8.
-pub fn reads_latin_1(user_agent: &str) -> bool {
-    let is_amazons = user_agent.starts_with("Boto") || user_agent.starts_with("aws-cli/");
-    is_amazons && user_agent.contains(" lang/python") && !user_agent.contains("aio")
-}
-
-/// Converts metadata for a client that reads headers as Latin-1. What that cannot hold is encoded as S3 does it.
-pub fn metadata_to_latin_1(headers: &mut HeaderMap) {
+/// Converts metadata beyond ASCII for the clients that read headers as Latin-1. Others get the UTF-8 that was sent.
+pub fn encode_metadata(headers: &mut HeaderMap, user_agent: &str) {
     for (name, value) in headers {
-        if name.as_str().starts_with("x-amz-meta-") && !value.as_bytes().is_ascii() {
-            let text = String::from_utf8_lossy(value.as_bytes());
-            let latin: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
-            let bytes = latin.unwrap_or_else(|_| encoded_word(&*text).into());
-            *value = HeaderValue::try_from(bytes).unwrap_or_else(|_| value.clone());
+        if name.as_str().starts_with("x-amz-meta-")
+            && !value.as_bytes().is_ascii()
+            && let Some(bytes) = encode_for(user_agent, &String::from_utf8_lossy(value.as_bytes()))
+            && let Ok(encoded) = HeaderValue::try_from(bytes)
+        {
+            *value = encoded;
         }
     }
+}
+
+/// `None`: this client reads UTF-8.
+fn encode_for(user_agent: &str, text: &str) -> Option<Vec<u8>> {
+    let names = |word| user_agent.contains(word);
+    let is_amazons = user_agent.starts_with("Boto") || user_agent.starts_with("aws-cli/");
+    // botocore writes headers as UTF-8. The library aiobotocore names itself much like it, and fails on a header that is not UTF-8.
+    if is_amazons && names(" lang/python") && !names("aio") {
+        let latin_1: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
+        return Some(latin_1.unwrap_or_else(|_| encoded_word(text).into()));
+    }
+    // These could not write such a value again: they sign it as UTF-8, and often send it as Latin-1.
+    (names("aws-sdk-js/") || names("aws-sdk-java/")).then(|| encoded_word(text).into())
 }
 
 /// An answer with one header and no body.

@@ -129,7 +129,10 @@ impl Node {
             xml.add_path(request);
             xml.add("UploadId", upload);
             xml.add("PartNumberMarker", after);
-            xml.add("NextPartNumberMarker", last);
+            // Amazon's library for JavaScript asks for pages until this is missing. Others expect it on the last page, too.
+            if last != after || !request.has("part-number-marker") {
+                xml.add("NextPartNumberMarker", last);
+            }
             xml.add("MaxParts", most);
             // As in the lists of names: a client that asks for no parts would repeat its request for ever.
             xml.add("IsTruncated", page.more && most > 0);

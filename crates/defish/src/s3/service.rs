@@ -283,7 +283,7 @@ const ADVICE: [(S3ErrorCode, &str); 4] = [
     ),
     (
         S3ErrorCode::SignatureDoesNotMatch,
-        "the signature is wrong. Check the secret key, and that no proxy changes the path or the header Host",
+        "the signature is wrong. Check the secret key, and that no proxy changes the path or the header Host. Some clients can sign only metadata that is ASCII",
     ),
 ];
 
