@@ -54,7 +54,7 @@ pub(crate) struct Published {
     pub(crate) first_introducer: bool,
     /// When no member has answered for a while: the nodes that this member asks to let it in.
     pub(crate) waits_for: String,
-    /// A setting of this node that separates it from other nodes.
+    /// What separates this node from others: a setting, or a missing route.
     pub(crate) trouble: String,
     /// Strangers learn nothing of a secure cluster.
     pub(crate) is_secure: bool,

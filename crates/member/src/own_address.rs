@@ -2,12 +2,12 @@
 //! machine sends to them. The machine may get that address only after the daemon has started, or another one later,
 //! so the daemon checks it regularly. The check sends nothing.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::{fs, io, time::Duration};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use config::Config;
 use tokio::time::timeout;
-use wire::{has_address, listen::descriptors};
+use wire::{has_address, listen::descriptors, route_source, stable_source};
 
 /// How long the lookup of this machine's own name may take. After that the daemon goes on without the answer.
 const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,15 +19,6 @@ const OUTSIDE: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
 ];
-
-/// Linux lists the IPv6 addresses of this machine here. The first word of a line is an address, and the fifth has its flags.
-const IPV6_TABLE: &str = "/proc/net/if_inet6";
-/// The flag of an address that the machine replaces regularly, for privacy (RFC 8981).
-const TEMPORARY: u128 = 0x01;
-/// The flags of an address that is a duplicate, is about to end, or is still being checked.
-const UNUSABLE: u128 = 0x08 | 0x20 | 0x40;
-/// The flag of an address without a time limit, such as one that a person has set.
-const PERMANENT: u128 = 0x80;
 
 /// Finds this node's own address. See the module.
 #[derive(Debug, Clone)]
@@ -104,12 +95,7 @@ impl OwnAddress {
 
     /// The address from which this machine would send to `other`, or the stable one that belongs to it.
     fn source_for(&self, other: IpAddr) -> Option<IpAddr> {
-        let mut ip = route_source(other).ok()?;
-        if let IpAddr::V6(source) = ip {
-            // Other systems have no such table.
-            let table = fs::read_to_string(IPV6_TABLE).unwrap_or_default();
-            ip = stable_address(source, &table).unwrap_or(source).into();
-        }
+        let ip = stable_source(other).or_else(|| route_source(other).ok())?;
         self.is_reachable(ip).then_some(ip)
     }
 
@@ -159,43 +145,19 @@ impl OwnAddress {
             ));
         }
         // A node that has both versions may answer this one, and advertise an address of the other version.
-        let (name, address) = members
-            .iter()
-            .find(|it| it.1.is_ipv4() != advertised.is_ipv4())?;
-        let error = route_source(address.ip()).err()?;
+        let is_of_other_version =
+            |ip: IpAddr| !advertised.is_loopback() && ip.is_ipv4() != advertised.is_ipv4();
+        let has_no_route = |ip| route_source(ip).is_err_and(|it| !descriptors::are_short(&it));
+        let others = members.iter().filter(|it| is_of_other_version(it.1.ip()));
+        let (name, address) = others
+            .take(MAX_ROUTE_LOOKUPS)
+            .find(|it| has_no_route(it.1.ip()))?;
         let version = if advertised.is_ipv4() { 4 } else { 6 };
-        let is_cut_off = !advertised.is_loopback() && !descriptors::are_short(&error);
-        is_cut_off.then(|| format!(
-            "{name} is at {address}, and this machine has no route to it. Add one, or set AdvertiseIp on all nodes to an IPv{version} address"
+        Some(format!(
+            "{name} is at {address}, and this machine has no route to it. Add one, or set AdvertiseIp on all nodes to an \
+             IPv{version} address"
         ))
     }
-}
-
-/// The address from which this machine would send to `other`. Connecting a UDP socket sends nothing: the kernel only chooses the
-/// address.
-fn route_source(other: IpAddr) -> io::Result<IpAddr> {
-    let any: IpAddr = match other {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect((other, 9))?;
-    Ok(socket.local_addr()?.ip())
-}
-
-/// If `source` is a temporary address, returns a stable one of the same /64 network. `table` is the text of [`IPV6_TABLE`].
-fn stable_address(source: Ipv6Addr, table: &str) -> Option<Ipv6Addr> {
-    let addresses = table.lines().filter_map(|line| {
-        let number = |at| u128::from_str_radix(line.split_whitespace().nth(at)?, 16).ok();
-        number(0).zip(number(4))
-    });
-    let source = source.to_bits();
-    let near = addresses.filter(|(ip, _)| ip >> 64 == source >> 64);
-    near.clone()
-        .find(|(ip, flags)| *ip == source && flags & TEMPORARY != 0)?;
-    let stable = near.filter(|(_, flags)| flags & (TEMPORARY | UNUSABLE) == 0);
-    let (ip, _) = stable.min_by_key(|(ip, flags)| (flags & PERMANENT == 0, *ip))?;
-    Some(ip.into())
 }
 
 /// Chooses this node's address. `sources` has, for each of some other nodes, the address from which this machine
@@ -246,23 +208,6 @@ mod tests {
         assert_eq!(after("10.0.0.1", &["fd00::1"], true), "fd00::1");
         let both = ["fd00::1", "fd00::1", "10.8.0.1"];
         assert_eq!(after("10.0.0.1", &both, true), "10.8.0.1");
-    }
-
-    #[test]
-    fn only_a_temporary_address_is_replaced_by_a_stable_one_of_its_network() {
-        let table = "\
-            fd000001000000000000000000000001 02 40 00 a0 eth0
-            fd000001000000000000000000000002 02 40 00 c0 eth0
-            fd000001000000000000000000000003 02 40 00 00 eth0
-            fd000001000000000000000000000004 02 40 00 80 eth0
-            fd00000100000000000000000000aaaa 02 40 00 01 eth0
-            fd00000200000000000000000000aaaa 03 40 00 01 eth1
-            fd00000200000000000000000000bbbb 03 40 00 00 eth1
-            fd00000300000000000000000000aaaa 04 40 00 01 eth2";
-        let stable = |source: &str| stable_address(source.parse().unwrap(), table);
-        assert_eq!(stable("fd00:1::aaaa"), "fd00:1::4".parse().ok());
-        assert_eq!(stable("fd00:2::aaaa"), "fd00:2::bbbb".parse().ok());
-        assert_eq!([stable("fd00:3::aaaa"), stable("fd00:1::3")], [None, None]);
     }
 
     fn node(bind_ip: &str, advertise_ip: Option<&str>) -> OwnAddress {

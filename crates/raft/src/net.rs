@@ -21,14 +21,18 @@ use wire::listen::{KEEP_ALIVE, prepare};
 use crate::limits::{NEXT_ADDRESS, WINDOW_BYTES};
 
 /// Opens a TCP connection from the address `bind`, unless that is unspecified. So a firewall rule for this address cuts
-/// the node off in both directions.
+/// the node off in both directions. It avoids a temporary IPv6 address: see [`wire::stable_source`].
 pub async fn dial(address: SocketAddr, bind: IpAddr, deadline: Duration) -> io::Result<TcpStream> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    if !bind.is_unspecified() && bind.is_ipv4() == address.is_ipv4() {
-        socket.bind(SocketAddr::new(bind, 0))?;
+    let source = match bind.is_unspecified() {
+        true => wire::stable_source(address.ip()),
+        false => (bind.is_ipv4() == address.is_ipv4()).then_some(bind),
+    };
+    if let Some(source) = source {
+        socket.bind(SocketAddr::new(source, 0))?;
     }
     let stream = tokio::time::timeout(deadline, socket.connect(address))
         .await

@@ -141,29 +141,6 @@ fn a_cluster_on_ipv6_works_like_one_on_ipv4() {
 }
 
 #[test]
-fn a_node_advertises_its_stable_address_and_not_a_temporary_one() {
-    if !namespace::is_inside() {
-        return namespace::run_inside(
-            "addresses::a_node_advertises_its_stable_address_and_not_a_temporary_one",
-        );
-    }
-    let mut wire = Wire::new();
-    let mut cluster = three("::", "fd00:99::1");
-    let _machines = [1, 2, 3].map(|number| {
-        let (machine, address) = (wire.machine(&[]), format!("fd00:99::{number}"));
-        machine.add_with_temporary(&address);
-        cluster.place(number, machine.namespace(), address.parse().unwrap());
-        machine
-    });
-    cluster.start_all();
-    cluster.wait_for_voters(3, Duration::from_secs(30));
-    for number in 1..=3 {
-        let place = place_of(&cluster, 1, &format!("n{number}"));
-        assert_eq!(place.unwrap(), format!("[fd00:99::{number}]:6004"));
-    }
-}
-
-#[test]
 fn a_node_without_ipv4_says_that_it_cannot_reach_the_ipv4_address_of_another() {
     if !namespace::is_inside() {
         return namespace::run_inside(

@@ -5,6 +5,7 @@ use wire::tls::{AUTHORITY_FILE, Authority, SECURED_FILE};
 
 use crate::clients::{installed, use_by};
 use crate::cluster::Process;
+use crate::cluster_more::{machines::Wire, namespace};
 use crate::files::{AUTHORITY, Files, SOON, ask};
 
 #[test]
@@ -35,20 +36,55 @@ fn a_stranger_reaches_no_byte() {
     assert_eq!(std::fs::metadata(back).unwrap().len(), 3 << 20);
 }
 
-#[test]
-fn a_node_without_a_vote_gets_a_certificate_for_its_new_address() {
-    let mut files = Files::new(2);
+/// Prepares a secure cluster of two nodes. The second one gets no vote, and so no key of the authority.
+fn secure_with_one_vote(files: &mut Files) {
     files.cluster.set_for(1, "LEEKY_FOUND_ALONE", "true");
     let data = files.cluster.data(1).display().to_string();
     let said = files.cluster.says(&["secure", "init", "--data", &data]);
     let (name, token) = said.lines().last().unwrap().split_once('=').unwrap();
     files.cluster.set_for(2, name, token);
+}
+
+#[test]
+fn a_node_without_a_vote_gets_a_certificate_for_its_new_address() {
+    let mut files = Files::new(2);
+    secure_with_one_vote(&mut files);
     files.start();
     assert!(!files.cluster.data(2).join(AUTHORITY_FILE).exists());
     files.cluster.kill(2);
     files.cluster.move_to(2, 22);
     files.cluster.start(2);
     files.await_stores(2, 2);
+}
+
+/// Only the node at the first introducer's address founds a cluster. The other one has no vote, and must ask for its certificate.
+#[test]
+fn nodes_use_their_stable_ipv6_addresses_and_not_the_temporary_ones() {
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "secure::nodes_use_their_stable_ipv6_addresses_and_not_the_temporary_ones",
+        );
+    }
+    let (mut wire, mut files) = (Wire::new(), Files::new(2));
+    files.cluster.set("LEEKY_BIND_IP", "::");
+    files.cluster.set("LEEKY_INTRODUCERS", "fd00:99::1");
+    let _machines = [1, 2].map(|number| {
+        let (machine, address) = (wire.machine(&[]), format!("fd00:99::{number}"));
+        machine.add_with_temporary(&address);
+        let ip = address.parse().unwrap();
+        files.cluster.place(number, machine.namespace(), ip);
+        machine
+    });
+    secure_with_one_vote(&mut files);
+    files.cluster.start_all();
+    let key = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+    files.key = key.map(|it| (it.to_owned(), "unknown".to_owned())).into();
+    files.cluster.eventually("an answer over TLS", SOON, |_| {
+        let refused = files.run(2, &["get", "photos/cat.jpg", "/dev/null"]).stderr;
+        let is_from_store = String::from_utf8_lossy(&refused).contains("InvalidAccessKeyId");
+        (is_from_store && files.s3(2).starts_with("https")).then_some(())
+    });
+    assert!(!files.cluster.data(2).join(AUTHORITY_FILE).exists());
 }
 
 /// `raft` writes its first certificate, syncs it, and only then notes that plain text still counts. This test writes both in its place.

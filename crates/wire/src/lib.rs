@@ -45,6 +45,9 @@ pub use process_group::{ProcessGroup, explain_start};
 mod signals;
 pub use signals::ignores_signal;
 
+mod source;
+pub use source::{route_source, stable_source};
+
 mod unary;
 
 pub mod calls;

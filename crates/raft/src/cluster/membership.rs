@@ -56,7 +56,7 @@ pub struct MemberView {
     pub first_introducer: bool,
     /// If no other member answers, a sentence that says which ones `member` asks. Otherwise empty.
     pub waits_for: String,
-    /// If a setting of this node keeps others from reaching it, a sentence that says so. Otherwise empty.
+    /// If a setting or a missing route separates this node from others, a sentence that says so. Otherwise empty.
     pub trouble: String,
     /// Where members of other clusters were heard lately, and of which cluster.
     pub strangers: BTreeMap<IpAddr, ClusterId>,

@@ -102,6 +102,17 @@ impl Machine {
             "cd /proc/sys/net/ipv6/conf/eth0 && echo 2 >use_tempaddr && echo 0 >accept_dad";
         run(self.command("sh").args(["-c", switches]));
         self.ip(&format!("addr add {address}/64 dev eth0 nodad mngtmpaddr"));
+        let deadline = Instant::now() + SOON;
+        loop {
+            let mut ask = self.command("ip");
+            let route = ask.args(["route", "get", "fd00:99::fe"]).output().unwrap();
+            let route = String::from_utf8_lossy(&route.stdout).into_owned();
+            if route.contains("src fd00:") && !route.contains(&format!("src {address} ")) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "no temporary address: {route}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     /// Runs `ip` with these arguments on the machine.
