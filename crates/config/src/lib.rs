@@ -16,6 +16,7 @@
 mod arguments;
 mod aside;
 mod checks;
+mod fuse;
 mod markers;
 mod nearest;
 mod open;
@@ -31,6 +32,7 @@ mod version;
 
 pub use arguments::Arguments;
 pub use aside::{move_aside, remove_older_aside};
+pub use fuse::{FUSE, warning_about_fuse};
 pub use markers::may_exist;
 pub use open::may_be_open;
 pub use private::{create_only_private_files, keep_private};

@@ -18,7 +18,7 @@ mod syncing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::{self, File, FileTimes};
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -128,6 +128,9 @@ impl Disk {
     pub fn open(folder: &Path) -> anyhow::Result<Disk> {
         let name = || folder.display().to_string();
         prepare(folder).with_context(|| format!("cannot use the folder {}", name()))?;
+        if let Some(warning) = config::warning_about_fuse(folder) {
+            tracing::warn!("{warning}");
+        }
         // Lock the folder and not `mark`, because that file is replaced when the cluster's id is written.
         let lock = File::open(folder).with_context(name)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
@@ -309,7 +312,7 @@ impl Disk {
 
     /// Remembers the date of a part's last check: see [`Ids`].
     fn set_date(&self, id: u64, date: SystemTime) -> io::Result<()> {
-        let written = File::open(self.path(id)).and_then(|it| it.set_modified(date));
+        let written = File::open(self.path(id)).and_then(|it| set_file_date(&it, date));
         match &written {
             Err(error) if error.kind() == ErrorKind::NotFound => return written,
             Err(error) => self.log_failure("set the date of", &self.path(id), error),
@@ -377,7 +380,7 @@ impl Disk {
     pub fn overwrite(&self, id: u64, piece: Piece, at: u64, bytes: &[u8]) -> io::Result<()> {
         let file = File::options().write(true).open(self.path(id))?;
         // A write gives the file today's date. If that could not be undone, the copy would count as checked after a restart.
-        file.set_modified(SystemTime::UNIX_EPOCH)?;
+        set_file_date(&file, SystemTime::UNIX_EPOCH)?;
         let is_at_end = piece == Piece::Label || (bytes.len() as u64) < BLOCK_BYTES;
         let is_bad_sector = |error: &io::Error| Errno::from_io_error(error) == Some(Errno::IO);
         let is_end_unreadable = || label_of(&self.path(id)).is_err();
@@ -393,7 +396,7 @@ impl Disk {
         if piece == Piece::Label {
             file.set_len(at + bytes.len() as u64)?;
         }
-        file.set_modified(SystemTime::UNIX_EPOCH)?;
+        set_file_date(&file, SystemTime::UNIX_EPOCH)?;
         // Otherwise the next process would write to the same bad place, and end again.
         let set_aside = |_: &io::Error| drop(self.set_aside(id));
         exit_unless_synced(&self.folder, file.sync_all().inspect_err(set_aside));
@@ -454,6 +457,11 @@ fn id_of(name: &OsStr) -> Option<u64> {
 fn ids_in(folder: &Path) -> io::Result<Ids> {
     let ids = fs::read_dir(folder)?.map(|file| Ok(id_of(&file?.file_name()).map(|id| (id, None))));
     ids.filter_map(Result::transpose).collect()
+}
+
+/// Sets the date of the last change of a file. bindfs ignores that unless the date of the last access is set, too.
+fn set_file_date(file: &File, date: SystemTime) -> io::Result<()> {
+    file.set_times(FileTimes::new().set_accessed(date).set_modified(date))
 }
 
 #[cfg(test)]

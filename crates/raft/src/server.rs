@@ -111,6 +111,9 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
     for remark in config.remarks() {
         tracing::warn!("{remark}");
     }
+    if let Some(warning) = config::warning_about_fuse(&config.data_dir) {
+        tracing::warn!("{warning}");
+    }
     let data = config.data_dir.display();
     match config::keep_private(&config.data_dir) {
         Ok(None) => {}

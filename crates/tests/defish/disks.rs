@@ -230,6 +230,39 @@ fn a_client_that_gives_up_on_two_disks_that_hang_gets_other_stores_next_time() {
     assert!((0..2).any(try_again));
 }
 
+/// On FUSE, a sync of the whole file system or of a folder may do nothing. tmpfs stands in for it here.
+#[test]
+fn on_an_unknown_file_system_each_part_is_synced_before_and_after_it_gets_its_name() {
+    let (mut files, memory) = (Files::new(1), tempfile::tempdir_in("/dev/shm").unwrap());
+    let (notes, here) = (files.file("syncs"), files.file("here"));
+    let (data, folder) = (files.cluster.data(1), memory.path().join("files"));
+    std::fs::create_dir_all(&data).unwrap();
+    std::fs::create_dir(&folder).unwrap();
+    std::os::unix::fs::symlink(folder, data.join("files")).unwrap();
+    preload(&mut files, 1, "failing_sync");
+    files.cluster.set("SYNCS_FAIL_WHILE", &files.file("never"));
+    files.cluster.set("SYNCS_NOTED_IN", &notes);
+    files.start();
+    std::fs::write(&here, "").unwrap();
+    files.says(1, &["put", &here, "photos/first"]);
+    let (at, key) = ((files.cluster.node(1).ip, 6006).into(), new_key(&files, 1));
+    let put = async |_| {
+        let put = Request {
+            method: "PUT",
+            path: "/photos/cat.jpg",
+            body: &[7; 5000],
+            ..Request::default()
+        };
+        let answer = Client::new(at, key.clone(), SOON).ask(put).await;
+        answer.unwrap().status
+    };
+    let statuses = files.cluster.block_on(join_all((0..64).map(put)));
+    assert_eq!(statuses, [200; 64]);
+    let notes = std::fs::read_to_string(notes).unwrap();
+    let syncs = ["1", "2"].map(|names| notes.matches(names).count());
+    assert_eq!(syncs, [64, 64]);
+}
+
 #[test]
 fn the_metrics_name_the_store_for_which_uploads_wait() {
     let mut files = Files::new(3);

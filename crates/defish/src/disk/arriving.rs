@@ -232,7 +232,13 @@ impl Arriving {
                 exit_unless_synced(&self.disk.folder, synced);
                 Err(NotStored::Exists)
             }
-            linked => Ok(linked.map_err(|error| self.disk.note_failed_write(error))?),
+            Err(error) => {
+                // Some file systems, such as exFAT, have no hard links, and say only that this is not permitted.
+                let error =
+                    io::Error::new(error.kind(), format!("cannot make a hard link: {error}"));
+                Err(self.disk.note_failed_write(error).into())
+            }
+            Ok(()) => Ok(()),
         }
     }
 

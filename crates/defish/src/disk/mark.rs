@@ -97,7 +97,9 @@ fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
     let mut file = File::create(&new)?;
     writeln!(file, "{id:016x} {cluster}")?;
     file.sync_all()?;
-    fs::rename(new, folder.join("mark"))
+    fs::rename(new, folder.join("mark"))?;
+    // Some file systems ignore the sync of a folder, and commit the new name only now.
+    file.sync_all()
 }
 
 #[cfg(test)]

@@ -18,6 +18,10 @@ const GROUP_WAIT_MAX: Duration = Duration::from_millis(10);
 /// With this empty file, a process that ends after a failed sync tells the next one. That one removes it with the rest of `incoming`.
 pub const SYNC_FAILED: &str = "incoming/sync-failed";
 
+/// The file systems whose syncs are known to do all that they promise, by their numbers in `statfs`: ext4, XFS and btrfs. Others may
+/// report success for a sync that they have ignored, so there each part is synced by itself, before and after it gets its name.
+const KNOWN_FILE_SYSTEMS: [u32; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
+
 /// The thread that makes uploaded *parts* (pieces of files) durable, until `queue` is closed. `folder` is that of the whole store.
 ///
 /// A part needs two syncs: its file is synced, then hard-linked into `parts`, and then that folder is synced. To share syncs among
@@ -25,7 +29,8 @@ pub const SYNC_FAILED: &str = "incoming/sync-failed";
 pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholePart>) {
     // Old Linux kernels do not report errors of `syncfs`, so it is not used on them.
     let release = fs::read_to_string("/proc/sys/kernel/osrelease");
-    let may_sync_whole_disk = release.is_ok_and(|it| reports_sync_errors(&it));
+    let is_known = file_system_of(parts).is_some_and(|it| KNOWN_FILE_SYSTEMS.contains(&it));
+    let may_sync_whole_disk = is_known && release.is_ok_and(|it| reports_sync_errors(&it));
     let mut linked: Vec<(Arriving, Caller, Result<(), NotStored>)> = Vec::new();
     let mut load = Load::default();
     loop {
@@ -53,6 +58,10 @@ pub fn sync_parts_in_rounds(folder: &Path, parts: &File, queue: &Receiver<WholeP
             exit_unless_synced(folder, sync_whole_disk(parts));
         } else {
             unsynced.into_iter().for_each(Arriving::sync_or_exit);
+            if !is_known {
+                // mergerfs and bindfs ignore a folder's sync. If the file system below has a journal, this commits the new name.
+                linked.iter_mut().for_each(|(part, ..)| part.sync_or_exit());
+            }
             if !linked.is_empty() {
                 exit_unless_synced(folder, parts.sync_all());
             }
@@ -100,12 +109,21 @@ impl Load {
     }
 }
 
+/// The number by which `statfs` names the file system of `folder`.
+fn file_system_of(folder: &File) -> Option<u32> {
+    rustix::fs::fstatfs(folder).ok().map(|it| it.f_type as u32)
+}
+
 /// Syncs all files and names on the file system of `folder`.
 ///
 /// # Errors
 /// When the disk fails.
 pub fn sync_whole_disk(folder: &File) -> io::Result<()> {
     rustix::fs::syncfs(folder)?;
+    if file_system_of(folder) == Some(config::FUSE) {
+        // FUSE does not pass `syncfs` on. This reaches the disks below it, too, but reports no errors.
+        rustix::fs::sync();
+    }
     // On ext4 without a journal, `syncfs` writes inodes after it has flushed the disk's cache. This flushes the cache again.
     folder.sync_all()
 }
