@@ -303,7 +303,7 @@ async fn bring_back_known_parts(disk: &Arc<Disk>, index: &IndexClient) -> Result
 async fn watch_folder(disk: &Arc<Disk>) -> Result<()> {
     loop {
         tokio::time::sleep(FOLDER_PAUSE).await;
-        // The keeper cannot do this, because it may hang itself.
+        // This task logs a hanging write, because the keeper may be waiting for the same disk.
         disk.log_hanging_write();
         disk.run(Disk::check_in_place).await?;
     }

@@ -93,7 +93,7 @@ impl OwnAddress {
         choose(advertised, &sources, rand::random())
     }
 
-    /// The address from which this machine would send to `other`, or the stable one that belongs to it.
+    /// The address from which this machine would send to `other`. A temporary IPv6 address is replaced by a stable one.
     fn source_for(&self, other: IpAddr) -> Option<IpAddr> {
         let ip = stable_source(other).or_else(|| route_source(other).ok())?;
         self.is_reachable(ip).then_some(ip)
@@ -144,7 +144,7 @@ impl OwnAddress {
                  which speaks IPv6 and IPv4"
             ));
         }
-        // A node that has both versions may answer this one, and advertise an address of the other version.
+        // A node with IPv4 and IPv6 may answer this one over IPv6, and still advertise its IPv4 address, or the other way round.
         let is_of_other_version =
             |ip: IpAddr| !advertised.is_loopback() && ip.is_ipv4() != advertised.is_ipv4();
         let has_no_route = |ip| route_source(ip).is_err_and(|it| !descriptors::are_short(&it));

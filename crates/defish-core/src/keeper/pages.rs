@@ -20,7 +20,7 @@ impl Keeper {
         self.unrecorded.clear();
         self.jobs.clear();
         match self.page_from {
-            // The disk only seems full. A walk would skip the scarcest parts, and delete the bytes that running downloads need.
+            // A hanging disk counts as full, so a walk would skip repairs, and delete the bytes that running downloads need.
             _ if self.around.do_writes_hang => Task::Rest(self.pace.rest),
             Some(from) => Task::Ask(Question::PartsFrom(from)),
             None => self.ask_what_may_be_deleted(now),

@@ -65,7 +65,7 @@ pub fn encode_metadata(headers: &mut HeaderMap, user_agent: &str) {
     }
 }
 
-/// `None`: this client reads UTF-8.
+/// Encodes one value of metadata for the client with this `User-Agent`. `None`: that client reads UTF-8.
 fn encode_for(user_agent: &str, text: &str) -> Option<Vec<u8>> {
     let names = |word| user_agent.contains(word);
     let is_amazons = user_agent.starts_with("Boto") || user_agent.starts_with("aws-cli/");
@@ -74,7 +74,7 @@ fn encode_for(user_agent: &str, text: &str) -> Option<Vec<u8>> {
         let latin_1: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
         return Some(latin_1.unwrap_or_else(|_| encoded_word(text).into()));
     }
-    // These could not write such a value again: they sign it as UTF-8, and often send it as Latin-1.
+    // The libraries for JavaScript and Java can send back only ASCII: they sign a header as UTF-8, and often send it as Latin-1.
     (names("aws-sdk-js/") || names("aws-sdk-java/")).then(|| encoded_word(text).into())
 }
 
