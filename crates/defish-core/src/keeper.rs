@@ -170,6 +170,10 @@ impl Keeper {
                     self.failed_walks = 0;
                 }
                 self.around = around;
+                // A disk whose writes hang counts as full: then uploads avoid it, and `defish status` warns.
+                if self.around.do_writes_hang {
+                    self.around.disk.1 = 0;
+                }
                 self.arrived.extend(mem::take(&mut self.around.arrived));
                 for id in &self.arrived {
                     self.undecided.remove(id);

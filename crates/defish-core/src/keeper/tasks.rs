@@ -54,7 +54,7 @@ pub struct Around {
     pub reachable: BTreeSet<u64>,
     /// The size of this store's disk, and what is free.
     pub disk: (u64, u64),
-    /// The disk has not finished a write for a long time. It counts as full meanwhile, so `disk` says that nothing is free.
+    /// The disk has not finished a write for a long time. It counts as full meanwhile, whatever `disk` says.
     pub do_writes_hang: bool,
     /// Parts that have arrived since the last time.
     pub arrived: Vec<u64>,

@@ -23,16 +23,16 @@ fn a_disk_that_has_become_full_or_has_room_again_is_reported_at_once() {
 }
 
 #[test]
-fn a_walk_waits_on_its_page_while_writes_hang() {
+fn while_writes_hang_the_disk_counts_as_full_and_a_walk_waits_on_its_page() {
     let mut keeper = keeper_among(1, [500; 4]);
     let mut task_after_report = |do_writes_hang| {
         let around = Around {
-            disk: (1000, if do_writes_hang { 0 } else { 500 }),
+            disk: (1000, 500),
             do_writes_hang,
             ..keeper.around.clone()
         };
         let report = keeper.next(Duration::ZERO, Done::Around(around));
-        assert_matches!(report, Task::Send(_));
+        assert_matches!(report, Task::Send(it) if (it.free == 0) == do_writes_hang);
         keeper.next(Duration::ZERO, Done::Answer(Reply::Done(())))
     };
     assert_matches!(task_after_report(true), Task::Rest(_));

@@ -1,5 +1,5 @@
 //! Random worlds: clients whose gateways die at any step, entries that come late or twice, power failures, old and emptied disks, cut
-//! networks, full disks, stores that come and go, and recoveries into a new cluster. One seed is one run, always the same:
+//! networks, full and hanging disks, stores that come and go, and recoveries into a new cluster. One seed is one run, always the same:
 //! `DEFISH_SEED=17 cargo test --release -p defish-core one_seed`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,6 +127,7 @@ impl Run {
                 let entry = world.late.remove(late);
                 world.log(&entry);
             }
+            9 if world.dice.per_mille(300) => world.nodes[at].do_writes_hang ^= true,
             9 => {
                 world.nodes[at].filler = if world.nodes[at].filler > 0 {
                     0
@@ -179,8 +180,9 @@ impl Run {
         let world = &mut self.world;
         world.trouble = 0;
         for at in 0..world.nodes.len() {
-            (world.nodes[at].cut, world.nodes[at].filler) = (false, 0);
-            if !world.nodes[at].up {
+            let node = &mut world.nodes[at];
+            (node.cut, node.do_writes_hang, node.filler) = (false, false, 0);
+            if !node.up {
                 world.start(at);
             }
         }

@@ -48,6 +48,8 @@ pub struct Node {
     pub cut: bool,
     /// It answers, but every copy that it makes fails.
     pub cannot_copy: bool,
+    /// The same, and its keeper knows that.
+    pub do_writes_hang: bool,
     pub disk: Disk,
     /// The disk as it was some time ago.
     pub monday: Disk,
@@ -437,7 +439,7 @@ impl World {
                     stores,
                     reachable: up,
                     disk: (DISK, node.free()),
-                    do_writes_hang: false,
+                    do_writes_hang: node.do_writes_hang,
                     arrived: std::mem::take(&mut node.arrived),
                     has_new_damage: false,
                     has_aside: !node.disk.aside.is_empty(),
@@ -494,7 +496,7 @@ impl World {
                 let is_source = |node: &Node| from.contains(&node.disk.mark) && node.has(id, tag);
                 let copied = !self.nodes[at].cut && self.up().any(is_source);
                 let node = &mut self.nodes[at];
-                let copied = copied && !node.cannot_copy;
+                let copied = copied && !node.cannot_copy && !node.do_writes_hang;
                 if copied && node.free() >= SIZE && !node.disk.parts.contains_key(&id) {
                     let synced = true;
                     node.disk.parts.insert(id, Copy { tag, synced, read });

@@ -80,7 +80,7 @@ impl Disk {
     /// When the system does not say.
     pub fn room_to_report(&self) -> io::Result<(u64, u64)> {
         let (bytes, free) = self.room()?;
-        let takes_parts = self.is_writable(Instant::now()) && !self.do_writes_hang();
+        let takes_parts = self.is_writable(Instant::now());
         Ok((bytes, if takes_parts { free } else { 0 }))
     }
 }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_a_write_hangs_the_disk_refuses_parts_and_counts_as_full() {
+    async fn while_a_write_hangs_the_disk_refuses_parts() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::open(folder.path()).unwrap());
         let hang = || {
@@ -142,7 +142,7 @@ mod tests {
         };
         let timer = hang();
         assert_matches!(store(&disk, 1, b"meow").await, Err(NotStored::Hangs));
-        assert_eq!(disk.room_to_report().unwrap().1, 0);
+        assert!(disk.do_writes_hang());
         drop(timer);
         store(&disk, 1, b"meow").await.unwrap();
         assert!(disk.room_to_report().unwrap().1 > 0);
