@@ -450,7 +450,8 @@ impl Survivors {
         let mut text = String::new();
         for node in self.unseen() {
             let (name, address, reason) = (node.name, node.address, node.reason);
-            let _ = writeln!(text, "  {name} at {address} is not seen: {reason}");
+            let at = if address.is_empty() { "" } else { " at " };
+            let _ = writeln!(text, "  {name}{at}{address} is not seen: {reason}");
         }
         // Without a majority, or with promises, the person means a later recovery.
         let has_majority = may_begin(self.source, &self.survivors()) == Err(Objection::Majority);

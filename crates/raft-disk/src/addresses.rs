@@ -1,11 +1,15 @@
-//! The files in the folder of the log that have the last known addresses of nodes. They are hints, so they are not synced.
+//! The files in the folder of the log that have the last known addresses of nodes. A recovery from this folder asks there whether the
+//! cluster still runs, so they must survive a power cut.
 
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
 use raft_core::NodeId;
 use serde::{Deserialize, Serialize};
+
+use crate::real::{parent_of, sync_directory};
 
 /// The name of the file with the other nodes.
 pub const ADDRESSES_FILE: &str = "addresses";
@@ -34,7 +38,7 @@ struct Line {
 
 /// Reads what [`write()`] has written. A missing or damaged file has no nodes.
 pub fn read(path: &Path) -> impl Iterator<Item = (NodeId, SavedAddress)> + use<> {
-    let bytes = std::fs::read(path).unwrap_or_default();
+    let bytes = fs::read(path).unwrap_or_default();
     let lines: Vec<Line> = serde_json::from_slice(&bytes).unwrap_or_default();
     lines.into_iter().filter_map(|line| {
         let node = u128::from_str_radix(&line.node_id, 16).ok()?;
@@ -42,16 +46,19 @@ pub fn read(path: &Path) -> impl Iterator<Item = (NodeId, SavedAddress)> + use<>
     })
 }
 
-/// Writes another file and renames it, so that no reader sees half a file.
+/// Replaces the file durably. No reader sees half a file.
 ///
 /// # Errors
-/// When the disk fails. The old file stays then.
+/// When the disk fails. The file has its old or its new content then.
 pub fn write(path: &Path, nodes: impl Iterator<Item = (NodeId, SavedAddress)>) -> io::Result<()> {
     let lines = Vec::from_iter(nodes.map(|(node, saved)| Line {
         node_id: node.to_string(),
         saved,
     }));
     let temp_path = path.with_extension("next");
-    std::fs::write(&temp_path, serde_json::to_vec_pretty(&lines)?)?;
-    std::fs::rename(&temp_path, path)
+    let mut file = File::create(&temp_path)?;
+    file.write_all(&serde_json::to_vec_pretty(&lines)?)?;
+    file.sync_all()?;
+    fs::rename(&temp_path, path)?;
+    sync_directory(parent_of(path))
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use config::Config;
 use raft_core::{ClusterId, Format, NodeId};
 use raft_disk::KEEP_FILES;
-use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use wire::causes::root_cause;
 use wire::member::membership_client::MembershipClient;
@@ -152,11 +152,22 @@ pub async fn is_first_introducer(config: &Config, patience: Duration) -> bool {
     tokio::time::timeout(patience, asked).await.is_ok()
 }
 
-/// Background task that keeps `view` up to date with what `member`, the gossip daemon on this machine, knows of all nodes. When the
-/// connection to `member` fails, records in the view since when it is down (`silent_since`), and reconnects with exponential backoff.
+/// Background task that keeps `view` and the address book up to date with what `member`, the gossip daemon on this machine, knows of
+/// all nodes.
 pub async fn run(shared: Arc<DaemonState>, view: watch::Sender<Arc<MemberView>>) {
+    let subscriber = Subscriber {
+        shared,
+        view,
+        book_changed: Notify::new(),
+    };
+    // The view must not wait for the disk.
+    tokio::join!(stay_connected(&subscriber), subscriber.save_addresses());
+}
+
+/// When the connection to `member` fails, records in the view since when it is down (`silent_since`), and reconnects with exponential
+/// backoff.
+async fn stay_connected(subscriber: &Subscriber) {
     let mut pause = MEMBER_PAUSE_MIN;
-    let subscriber = Subscriber { shared, view };
     loop {
         let began = Instant::now();
         // `follow` returns only when the connection fails.
@@ -179,6 +190,8 @@ pub async fn run(shared: Arc<DaemonState>, view: watch::Sender<Arc<MemberView>>)
 struct Subscriber {
     shared: Arc<DaemonState>,
     view: watch::Sender<Arc<MemberView>>,
+    /// Wakes [`Subscriber::save_addresses`].
+    book_changed: Notify,
 }
 
 impl Subscriber {
@@ -197,8 +210,6 @@ impl Subscriber {
         cluster.mark_unchanged();
         self.announce(&mut client).await?;
         let mut changes = within(client.watch(pb::WatchRequest {})).await?;
-        let mut save_timer = tokio::time::interval(ADDRESSES_SAVE_PAUSE);
-        save_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let own_change = async {
                 tokio::select! {
@@ -213,11 +224,10 @@ impl Subscriber {
                     Ok(None) => return Err("it ended the stream".to_owned()),
                     Err(status) => return Err(net::status_line(&status)),
                 },
-                _ = save_timer.tick() => self.save_addresses().await,
                 changed = own_change => {
                     changed.map_err(|error| error.to_string())?;
                     self.announce(&mut client).await?;
-                    self.save_addresses().await;
+                    self.update_address_book();
                 }
             }
         }
@@ -298,7 +308,7 @@ impl Subscriber {
             }
             changed
         });
-        self.save_addresses().await;
+        self.update_address_book();
         Ok(())
     }
 
@@ -335,18 +345,27 @@ impl Subscriber {
         Some((id, member, address))
     }
 
-    /// Marks the expelled nodes in the address book, and saves the book if it has changed.
-    async fn save_addresses(&self) {
-        self.shared
-            .addresses
-            .mark_expelled(&self.shared.core().latest);
-        if !self.shared.addresses.must_save() {
-            return;
+    /// Marks the expelled nodes in the address book, and has the book saved if it has changed.
+    fn update_address_book(&self) {
+        let book = &self.shared.addresses;
+        book.mark_expelled(&self.shared.core().latest);
+        if book.must_save() {
+            self.book_changed.notify_one();
         }
-        let shared = self.shared.clone();
-        let saved = wire::task::spawn_blocking(move || shared.addresses.save()).await;
-        if let Ok(Err(error)) = saved {
-            tracing::warn!("the addresses of the other nodes could not be saved: {error}");
+    }
+
+    /// Saves the address book after each change. Never returns.
+    async fn save_addresses(&self) {
+        loop {
+            let _ = tokio::time::timeout(ADDRESSES_SAVE_PAUSE, self.book_changed.notified()).await;
+            if !self.shared.addresses.must_save() {
+                continue;
+            }
+            let shared = self.shared.clone();
+            let saved = wire::task::spawn_blocking(move || shared.addresses.save()).await;
+            if let Ok(Err(error)) = saved {
+                tracing::warn!("the addresses of the other nodes could not be saved: {error}");
+            }
         }
     }
 }
