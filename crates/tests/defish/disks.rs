@@ -263,6 +263,34 @@ fn on_an_unknown_file_system_each_part_is_synced_before_and_after_it_gets_its_na
     assert_eq!(syncs, [64, 64]);
 }
 
+/// A failed sync shows that there is one.
+#[test]
+fn the_addresses_of_nodes_and_the_name_of_a_download_are_synced() {
+    let mut files = Files::new(1);
+    let (here, folder) = (files.file("here"), files.cluster.folder());
+    std::fs::write(&here, "meow").unwrap();
+    let addresses = files.cluster.data(1).join("raft/addresses.next");
+    preload(&mut files, 1, "failing_sync");
+    files.cluster.set("SYNCS_FAIL_WHILE", "/");
+    files
+        .cluster
+        .set("SYNCS_FAIL_OF", addresses.to_str().unwrap());
+    files.start();
+    // Such a small file is in the log, so the store syncs nothing.
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    let mut get = files.command(1, &["get", "photos/cat.jpg", "back"]);
+    let library = tests::compile_for_preload("defish/failing_sync.c", &folder);
+    get.current_dir(&folder).env("LD_PRELOAD", library);
+    get.env("SYNCS_FAIL_WHILE", "/");
+    let got = get.env("SYNCS_FAIL_OF", &folder).output().unwrap();
+    let warns = String::from_utf8_lossy(&got.stderr).contains("a power cut can undo that");
+    assert!(got.status.success() && warns, "{got:?}");
+    files.cluster.eventually("raft warns", SOON, |cluster| {
+        let log = cluster.log(1, Process::Raft);
+        log.find("could not be saved: Input/output error")
+    });
+}
+
 #[test]
 fn the_metrics_name_the_store_for_which_uploads_wait() {
     let mut files = Files::new(3);

@@ -117,7 +117,17 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
     }
     write(download, &mut file).await?;
     file.sync_all().await?;
-    Ok(std::fs::rename(unfinished, local)?)
+    std::fs::rename(unfinished, local)?;
+    // The user may not be allowed to read the folder, and some file systems cannot sync one.
+    if let Ok(folder) = File::open(local.with_file_name(".")).await
+        && let Err(error) = folder.sync_all().await
+        && error.kind() != io::ErrorKind::InvalidInput
+    {
+        output::complain(format_args!(
+            "{local:?} is written, but a power cut can undo that: {error}"
+        ));
+    }
+    Ok(())
 }
 
 /// Gives `new` the access control list of `old`, or none. If a file has one, the group bits of its mode are the limit for the list's
