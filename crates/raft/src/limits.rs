@@ -95,6 +95,10 @@ pub const DISCOVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Nodes that are asked in one round.
 pub const MAX_DISCOVERED: usize = 32;
 
+/// If a node that could join does not answer the leader for so long, there is an alarm. By then gossip would have noticed a machine
+/// that is off.
+pub const NEWCOMER_PATIENCE: Duration = Duration::from_secs(20);
+
 /// Addresses that are asked in one round of a search for another cluster.
 pub const MAX_LOOKED_AT: usize = 128;
 

@@ -119,6 +119,33 @@ fn a_firewall_between_two_followers_raises_an_alarm_while_it_stands() {
 }
 
 #[test]
+fn the_leader_raises_an_alarm_while_it_cannot_reach_a_newcomer() {
+    if !namespace::is_inside() {
+        return namespace::run_inside(
+            "partitions::the_leader_raises_an_alarm_while_it_cannot_reach_a_newcomer",
+        );
+    }
+    let mut cluster = Cluster::new(3);
+    let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number).ip);
+    let cut = Cut::between(&[one, two], &[three], 6004);
+    cluster.start(1);
+    cluster.start(2);
+    cluster.wait_for_voters(1, PATIENCE);
+    cluster.start(3);
+    let alarms = |cluster: &Cluster| Some(cluster.status(1)?.alarms.concat());
+    let sentence = format!(
+        "n3 cannot join, because it does not answer the leader at {}",
+        cluster.address(3)
+    );
+    cluster.eventually("an alarm", PATIENCE, |cluster| {
+        alarms(cluster)?.find(&sentence)
+    });
+    cut.heal(6004);
+    cluster.wait_for_voters(3, PATIENCE);
+    assert!(!alarms(&cluster).unwrap().contains("cannot join"));
+}
+
+#[test]
 fn writes_go_on_when_the_network_of_the_leader_loses_large_packets() {
     if !namespace::is_inside() {
         return namespace::run_inside(

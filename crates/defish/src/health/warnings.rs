@@ -147,7 +147,9 @@ impl StoreHealth {
             };
             let hint = match all.iter().any(|it| it.node == *node && !it.is_away) {
                 true => "another store has its name now. If that one has replaced it",
-                false => "start it, or read its log if it runs. If it is gone for good",
+                false => {
+                    "start it, or read its log if it runs. A firewall may block its port 6006. If it is gone for good"
+                }
             };
             format!("{node} does not answer: {hint}: {first}defish leave {word}")
         } else if self.disk_percent == 100 {

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Input, MemberHint, NodeId, RoleName};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::cluster::membership::{Member, MemberView};
-use crate::limits::{DISCOVER_INTERVAL, MAX_DISCOVERED};
+use crate::limits::{DISCOVER_INTERVAL, MAX_DISCOVERED, NEWCOMER_PATIENCE};
 use crate::peers::discover::discover;
 use crate::shared::DaemonState;
 
@@ -22,6 +22,8 @@ struct Newcomers {
     confirmed: BTreeSet<NodeId>,
     /// How often the others were asked in vain.
     unconfirmed: BTreeMap<NodeId, u32>,
+    /// Since when some of those have not answered at all.
+    silent_since: BTreeMap<NodeId, Instant>,
 }
 
 /// Background task. While this node leads, it sends the Raft core `hints`: the live nodes that are members or could be added. Gossip
@@ -49,6 +51,7 @@ pub async fn run(shared: Arc<DaemonState>, mut view: watch::Receiver<Arc<MemberV
             newcomers = Newcomers::default();
             last_sent = None;
         }
+        shared.alarm("newcomer", newcomers.alarm(&shared));
         let ended = tokio::select! {
             changed = view.changed() => changed.is_err(),
             changed = core.changed() => changed.is_err(),
@@ -79,6 +82,7 @@ impl Newcomers {
         let shown: BTreeSet<NodeId> = shown.map(|(node, _)| *node).collect();
         self.confirmed.retain(|node| shown.contains(node));
         self.unconfirmed.retain(|node, _| shown.contains(node));
+        self.silent_since.retain(|node, _| shown.contains(node));
         for node in shown.difference(&self.confirmed) {
             self.unconfirmed.entry(*node).or_default();
         }
@@ -96,6 +100,11 @@ impl Newcomers {
         let answers = to_ask.iter().map(|(_, node)| discover(shared, *node));
         let answers = futures_util::future::join_all(answers).await;
         for ((_, node), answer) in to_ask.into_iter().zip(answers) {
+            if answer.is_some() {
+                self.silent_since.remove(&node);
+            } else {
+                self.silent_since.entry(node).or_insert_with(Instant::now);
+            }
             let may_join = |theirs: Option<ClusterId>| theirs.is_none_or(|theirs| theirs == ours);
             if answer.is_some_and(|answer| may_join(answer.cluster)) {
                 self.unconfirmed.remove(&node);
@@ -104,6 +113,19 @@ impl Newcomers {
                 *count = count.saturating_add(1);
             }
         }
+    }
+
+    /// Names the node that has been silent for longest. Without this alarm, the cluster would look healthy with too few voters.
+    fn alarm(&self, shared: &DaemonState) -> Option<String> {
+        let (node, since) = self.silent_since.iter().min_by_key(|(_, since)| **since)?;
+        let node = shared.reference(*node);
+        (since.elapsed() >= NEWCOMER_PATIENCE).then(|| {
+            format!(
+                "{} cannot join, because it does not answer the leader at {}: open that port, or read its log. Behind NAT, set its \
+                 AdvertiseIp, and forward each port to the same number",
+                node.name, node.address
+            )
+        })
     }
 }
 
