@@ -5,7 +5,7 @@
 
 use std::io;
 use std::mem::take;
-use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
@@ -27,7 +27,6 @@ pub struct Queue {
     has_work: Condvar,
     /// The thread has nothing left to do.
     became_idle: Condvar,
-    thread: Once,
 }
 
 /// What is still to be written.
@@ -38,6 +37,7 @@ struct Backlog {
     /// How many lines were dropped after those that wait.
     dropped_lines: u64,
     is_idle: bool,
+    has_thread: bool,
 }
 
 impl Queue {
@@ -52,10 +52,10 @@ impl Queue {
                 bytes_being_written: 0,
                 dropped_lines: 0,
                 is_idle: true,
+                has_thread: false,
             }),
             has_work: Condvar::new(),
             became_idle: Condvar::new(),
-            thread: Once::new(),
         }
     }
 
@@ -65,12 +65,12 @@ impl Queue {
     /// If the queue is full, the lines are dropped and counted in `dropped_lines`. The thread later prints "N lines are missing"
     /// in their place. Until then all further lines are dropped, too, so that the notice stands exactly at the gap.
     pub fn push(&'static self, lines: &[u8]) {
-        self.thread.call_once(|| {
-            let thread = thread::Builder::new().name("output".to_owned());
-            // A failure is ignored, because there is nowhere to report it. The queue then fills up, and drops lines.
-            let _ = thread.spawn(|| self.run());
-        });
         let mut backlog = self.locked();
+        if !backlog.has_thread {
+            let thread = thread::Builder::new().name("output".to_owned());
+            // If the system allows no more threads, the lines wait, and the next call tries again.
+            backlog.has_thread = thread.spawn(|| self.run()).is_ok();
+        }
         let queued_bytes = backlog.queued.len() + backlog.bytes_being_written;
         if backlog.dropped_lines > 0 || queued_bytes + lines.len() > WAITING_BYTES_MAX {
             let line_count = lines.iter().filter(|byte| **byte == b'\n').count();
@@ -90,7 +90,14 @@ impl Queue {
         let is_busy = |backlog: &mut Backlog| {
             !backlog.is_idle || !backlog.queued.is_empty() || backlog.dropped_lines > 0
         };
-        let backlog = self.locked();
+        let mut backlog = self.locked();
+        if !backlog.has_thread {
+            // These lines may say why the process ends, so they are worth a write that has no deadline.
+            if !backlog.queued.is_empty() {
+                let _ = (self.write)(&take(&mut backlog.queued));
+            }
+            return;
+        }
         let _ = self
             .became_idle
             .wait_timeout_while(backlog, patience, is_busy);

@@ -482,6 +482,17 @@ async fn what_cannot_start_says_why_in_one_sentence() {
     assert!(said.contains("identity.json is damaged"), "{said}");
 }
 
+#[test]
+fn a_daemon_that_can_start_no_thread_says_so() {
+    let nodes = Nodes::new(40);
+    let mut daemon = nodes.command(1, &[]);
+    // No thread can get so large a stack.
+    daemon.env("RUST_MIN_STACK", (usize::MAX / 2).to_string());
+    let ended = daemon.output().unwrap();
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(said.contains("can't spawn worker thread"), "{ended:?}");
+}
+
 #[tokio::test]
 async fn a_retired_node_starts_anew_and_keeps_its_old_folder_aside() {
     let nodes = Nodes::new(5);
