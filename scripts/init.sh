@@ -48,6 +48,9 @@ fi
 # child was killed, so that is for the children alone.
 exec 9>&2 2>/dev/null
 
+# A write beyond `ulimit -f` would kill a child without a word. With this, it fails as on a full disk.
+trap '' XFSZ
+
 # Pids of the children, empty while they do not run. The three timers are children too: `sleep`.
 member='' state_machine='' raft='' back_off='' deadline='' tick='' speaker=''
 unsaid='' missing=0
@@ -183,7 +186,9 @@ note_end() { # [LEVEL]
   esac
   if [ -n "$name" ]; then
     forget "$name"
-    if [ "$code" -gt 128 ]; then
+    if [ "$code" = 137 ] && [ "${1:-}" = WARN ]; then
+      say "$name was killed by signal 9, perhaps for lack of memory" WARN
+    elif [ "$code" -gt 128 ]; then
       say "$name was killed by signal $((code - 128))" "${1:-}"
     else
       say "$name ended with exit code $code" "${1:-}"
