@@ -118,29 +118,25 @@ fn a_firewall_between_two_followers_raises_an_alarm_while_it_stands() {
     });
 }
 
+/// As behind NAT, the third node advertises an address at which nobody reaches it.
 #[test]
 fn the_leader_raises_an_alarm_while_it_cannot_reach_a_newcomer() {
-    if !namespace::is_inside() {
-        return namespace::run_inside(
-            "partitions::the_leader_raises_an_alarm_while_it_cannot_reach_a_newcomer",
-        );
-    }
     let mut cluster = Cluster::new(3);
-    let [one, two, three] = [1, 2, 3].map(|number| cluster.node(number).ip);
-    let cut = Cut::between(&[one, two], &[three], 6004);
+    let right = cluster.node(3).ip;
+    let wrong = Ipv4Addr::from_bits(right.to_bits() + 100);
     cluster.start(1);
     cluster.start(2);
     cluster.wait_for_voters(1, PATIENCE);
+    cluster.set_for(3, "LEEKY_ADVERTISE_IP", &wrong.to_string());
     cluster.start(3);
     let alarms = |cluster: &Cluster| Some(cluster.status(1)?.alarms.concat());
-    let sentence = format!(
-        "n3 cannot join, because it does not answer the leader at {}",
-        cluster.address(3)
-    );
+    let sentence = format!("n3 cannot join, because the leader gets no answer from it at {wrong}:");
     cluster.eventually("an alarm", PATIENCE, |cluster| {
         alarms(cluster)?.find(&sentence)
     });
-    cut.heal(6004);
+    cluster.kill(3);
+    cluster.set_for(3, "LEEKY_ADVERTISE_IP", &right.to_string());
+    cluster.start(3);
     cluster.wait_for_voters(3, PATIENCE);
     assert!(!alarms(&cluster).unwrap().contains("cannot join"));
 }

@@ -490,7 +490,7 @@ fn a_daemon_that_can_start_no_thread_says_so() {
     daemon.env("RUST_MIN_STACK", (usize::MAX / 2).to_string());
     let ended = daemon.output().unwrap();
     let said = String::from_utf8_lossy(&ended.stderr);
-    assert!(said.contains("can't spawn worker thread"), "{ended:?}");
+    assert!(said.contains("temporarily unavailable"), "{ended:?}");
 }
 
 #[tokio::test]

@@ -82,7 +82,9 @@ impl Newcomers {
         let shown: BTreeSet<NodeId> = shown.map(|(node, _)| *node).collect();
         self.confirmed.retain(|node| shown.contains(node));
         self.unconfirmed.retain(|node, _| shown.contains(node));
-        self.silent_since.retain(|node, _| shown.contains(node));
+        // Gossip suspects a node with a wrong address again and again, and each time the node refutes that.
+        self.silent_since
+            .retain(|node, _| shown.contains(node) || view.health(*node) == "suspect");
         for node in shown.difference(&self.confirmed) {
             self.unconfirmed.entry(*node).or_default();
         }
@@ -121,8 +123,8 @@ impl Newcomers {
         let node = shared.reference(*node);
         (since.elapsed() >= NEWCOMER_PATIENCE).then(|| {
             format!(
-                "{} cannot join, because it does not answer the leader at {}: open that port, or read its log. Behind NAT, set its \
-                 AdvertiseIp, and forward each port to the same number",
+                "{} cannot join, because the leader gets no answer from it at {}: open that port, or read its log. Behind NAT, set \
+                 its AdvertiseIp, and forward each port to the same number",
                 node.name, node.address
             )
         })
