@@ -59,7 +59,7 @@ pub async fn repair(
     };
     // Build just enough state to talk to the peers and to answer `status`. `None`: no particular node id is expected.
     let identity = Identity::open_or_create(folder.clone(), None)?;
-    let addresses = directory::addresses(config);
+    let addresses = directory::addresses(config).never_saved();
     let (id, boot) = (identity.node_id(), identity.boot());
     let shared = DaemonState::new(id, boot, config.clone(), addresses)?;
     shared.cluster.send_replace(identity.cluster_id());
