@@ -115,6 +115,9 @@ impl DiskError {
     pub(crate) fn want_of_room(&self) -> String {
         match lacks_descriptors(&self.reason) {
             true => format!("too many files are open: {self}. Raise the limit of open files"),
+            false if self.reason.kind() == io::ErrorKind::FileTooLarge => {
+                format!("the disk is full: {self}. Raise the limit of file sizes (ulimit -f)")
+            }
             false => format!("the disk is full: {self}. Free some space"),
         }
     }
