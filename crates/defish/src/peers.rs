@@ -37,7 +37,6 @@ const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The kernel gives up a connection on which the other machine has taken nothing for so long: it has lost its power, its cable or its
 /// address. Otherwise an upload would wait for it as long as for a slow sync. A store that stops reading for so long is given up, too.
-#[cfg(target_os = "linux")]
 const MACHINE_SILENCE: Duration = Duration::from_secs(10);
 
 /// On a connection without traffic, the kernel asks so often whether the other machine is still there (TCP keep-alive).
@@ -105,7 +104,6 @@ impl Peers {
         connector.set_connect_timeout(Some(CONNECT_DEADLINE));
         connector.set_keepalive(Some(KEEP_ALIVE_PAUSE));
         connector.set_keepalive_interval(Some(KEEP_ALIVE_PAUSE));
-        #[cfg(target_os = "linux")]
         connector.set_tcp_user_timeout(Some(MACHINE_SILENCE));
         connector.set_local_address((!own.is_unspecified()).then_some(own));
         // A node's address may have changed since its certificate was issued. So verify a name that is in every node's certificate.
@@ -351,7 +349,6 @@ mod tests {
         assert!(refused.contains("UnknownIssuer"), "{refused}");
     }
 
-    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn an_upload_notices_a_machine_that_has_vanished() {
         use socket2::{SockFilter, SockRef};

@@ -349,7 +349,6 @@ mod tests {
         }
     }
 
-    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_machine_that_is_switched_off_leaves_no_doubt() {
         let vanished = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
