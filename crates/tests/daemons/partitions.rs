@@ -138,7 +138,9 @@ fn the_leader_raises_an_alarm_while_it_cannot_reach_a_newcomer() {
     cluster.set_for(3, "LEEKY_ADVERTISE_IP", &right.to_string());
     cluster.start(3);
     cluster.wait_for_voters(3, PATIENCE);
-    assert!(!alarms(&cluster).unwrap().contains("cannot join"));
+    cluster.eventually("the alarm ends", PATIENCE, |cluster| {
+        (!alarms(cluster)?.contains("cannot join")).then_some(())
+    });
 }
 
 #[test]

@@ -263,7 +263,7 @@ fn on_an_unknown_file_system_each_part_is_synced_before_and_after_it_gets_its_na
     assert_eq!(syncs, [64, 64]);
 }
 
-/// A failed sync shows that there is one.
+/// This test makes these syncs fail, and looks for the warnings.
 #[test]
 fn the_addresses_of_nodes_and_the_name_of_a_download_are_synced() {
     let mut files = Files::new(1);
@@ -276,7 +276,7 @@ fn the_addresses_of_nodes_and_the_name_of_a_download_are_synced() {
         .cluster
         .set("SYNCS_FAIL_OF", addresses.to_str().unwrap());
     files.start();
-    // Such a small file is in the log, so the store syncs nothing.
+    // The syncs of parts fail, too. But such a small file is kept in the log.
     files.says(1, &["put", &here, "photos/cat.jpg"]);
     let mut get = files.command(1, &["get", "photos/cat.jpg", "back"]);
     let library = tests::compile_for_preload("defish/failing_sync.c", &folder);
