@@ -85,7 +85,7 @@ impl Queue {
         }
     }
 
-    /// Waits until all lines are written, but no longer than `patience`.
+    /// Waits until all lines are written, but no longer than `patience`. If the thread could not be started, writes them itself.
     pub fn flush(&self, patience: Duration) {
         let is_busy = |backlog: &mut Backlog| {
             !backlog.is_idle || !backlog.queued.is_empty() || backlog.dropped_lines > 0

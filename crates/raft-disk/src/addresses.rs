@@ -1,5 +1,5 @@
-//! The files in the folder of the log that have the last known addresses of nodes. A recovery from this folder asks there whether the
-//! cluster still runs, so they must survive a power cut.
+//! The files in the folder of the log that have the last known addresses of nodes. `raft-client recover --data` calls these addresses
+//! to find out whether the cluster still runs. So the files must survive a power cut.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

@@ -263,7 +263,7 @@ fn on_an_unknown_file_system_each_part_is_synced_before_and_after_it_gets_its_na
     assert_eq!(syncs, [64, 64]);
 }
 
-/// This test makes these syncs fail, and looks for the warnings.
+/// Makes both syncs fail. A warning then shows that the program has tried the sync.
 #[test]
 fn the_addresses_of_nodes_and_the_name_of_a_download_are_synced() {
     let mut files = Files::new(1);

@@ -48,7 +48,7 @@ pub struct Node {
     pub cut: bool,
     /// It answers, but every copy that it makes fails.
     pub cannot_copy: bool,
-    /// The same, and its keeper knows that.
+    /// Every copy that it makes fails, and its keeper is told that the disk hangs.
     pub do_writes_hang: bool,
     pub disk: Disk,
     /// The disk as it was some time ago.

@@ -118,7 +118,8 @@ async fn replace(download: Download<'_>, unfinished: &Path, local: &Path) -> Res
     write(download, &mut file).await?;
     file.sync_all().await?;
     std::fs::rename(unfinished, local)?;
-    // The user may not be allowed to read the folder, and some file systems cannot sync one.
+    // Makes the new name durable where that is possible: the user may not be allowed to read the folder, and some file systems
+    // cannot sync one.
     if let Ok(folder) = File::open(local.with_file_name(".")).await
         && let Err(error) = folder.sync_all().await
         && error.kind() != io::ErrorKind::InvalidInput

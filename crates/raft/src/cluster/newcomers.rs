@@ -22,7 +22,7 @@ struct Newcomers {
     confirmed: BTreeSet<NodeId>,
     /// How often the others were asked in vain.
     unconfirmed: BTreeMap<NodeId, u32>,
-    /// Since when some of those have not answered at all.
+    /// For each new node that does not answer: since when.
     silent_since: BTreeMap<NodeId, Instant>,
 }
 
@@ -82,7 +82,7 @@ impl Newcomers {
         let shown: BTreeSet<NodeId> = shown.map(|(node, _)| *node).collect();
         self.confirmed.retain(|node| shown.contains(node));
         self.unconfirmed.retain(|node, _| shown.contains(node));
-        // Gossip suspects a node with a wrong address again and again, and each time the node refutes that.
+        // A node with a wrong address keeps changing between alive and suspect. That must not restart the wait for its alarm.
         self.silent_since
             .retain(|node, _| shown.contains(node) || view.health(*node) == "suspect");
         for node in shown.difference(&self.confirmed) {
