@@ -627,8 +627,15 @@ fn without_cluster(answers: &[&StatusReply]) -> Vec<RatedTrouble> {
             // A node will not found a cluster itself, and waits until a leader adds it. `Introducers` is the configured
             // list of seed nodes.
             "start a node that has the cluster's data, or the first of Introducers"
-        } else if answers.len() == 1 {
-            "start a second node with an empty disk, and they found a cluster"
+        } else if let [only] = answers {
+            match only.founding.strip_prefix("lobby: ") {
+                Some(why) if why.contains("a second empty node") => {
+                    "start a second node with an empty disk, and they found a cluster. If one runs, look whether they reach each other"
+                }
+                // A second node would not help.
+                Some(why) => &printable(why),
+                None => READ_ITS_LOG,
+            }
         } else {
             "a cluster is founded within seconds; if it is not, the logs say for whom they wait"
         };
@@ -1052,10 +1059,9 @@ mod tests {
             (
                 1,
                 |all| {
-                    let (node, founding) = (Some(reference(1, "n1")), "lobby".to_owned());
                     *all = vec![StatusReply {
-                        node,
-                        founding,
+                        node: Some(reference(1, "n1")),
+                        founding: "lobby: waiting for a second empty node".to_owned(),
                         ..StatusReply::default()
                     }];
                 },
@@ -1268,6 +1274,26 @@ mod tests {
         let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
         let rest = &verdict.remains[NAMED_MAX];
         assert!(rest.what.starts_with("3 more nodes"), "{verdict:?}");
+    }
+
+    #[test]
+    fn a_node_that_waits_for_something_else_needs_no_second_one() {
+        for (founding, advice) in [
+            (
+                "lobby: only the first may found",
+                "only the first may found",
+            ),
+            // It founds a cluster, and cannot write that to its disk.
+            ("", READ_ITS_LOG),
+        ] {
+            let answer = StatusReply {
+                node: Some(reference(1, "n1")),
+                founding: founding.to_owned(),
+                ..StatusReply::default()
+            };
+            let verdict = judge(&[&answer], &Seen::default());
+            assert_eq!(verdict.troubles[0].advice, advice);
+        }
     }
 
     #[test]
