@@ -16,7 +16,7 @@
 mod arguments;
 mod aside;
 mod checks;
-mod fuse;
+mod file_system;
 mod markers;
 mod nearest;
 mod open;
@@ -32,7 +32,7 @@ mod version;
 
 pub use arguments::Arguments;
 pub use aside::{move_aside, remove_older_aside};
-pub use fuse::{FUSE, warning_about_fuse};
+pub use file_system::{FUSE, warning_about_file_system};
 pub use markers::may_exist;
 pub use open::may_be_open;
 pub use private::{create_only_private_files, keep_private};

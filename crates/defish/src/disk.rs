@@ -128,7 +128,7 @@ impl Disk {
     pub fn open(folder: &Path) -> anyhow::Result<Disk> {
         let name = || folder.display().to_string();
         prepare(folder).with_context(|| format!("cannot use the folder {}", name()))?;
-        if let Some(warning) = config::warning_about_fuse(folder) {
+        if let Some(warning) = config::warning_about_file_system(folder) {
             tracing::warn!("{warning}");
         }
         // Lock the folder and not `mark`, because that file is replaced when the cluster's id is written.

@@ -111,7 +111,7 @@ pub fn run(config: Config) -> anyhow::Result<Ending> {
     for remark in config.remarks() {
         tracing::warn!("{remark}");
     }
-    if let Some(warning) = config::warning_about_fuse(&config.data_dir) {
+    if let Some(warning) = config::warning_about_file_system(&config.data_dir) {
         tracing::warn!("{warning}");
     }
     let data = config.data_dir.display();
