@@ -347,6 +347,19 @@ fn lengths_are_not_believed() {
     }
 }
 
+#[test]
+fn the_advice_names_the_limit_that_was_hit() {
+    use rustix::io::Errno;
+    for (errno, advice) in [(Errno::FBIG, "ulimit -f"), (Errno::MFILE, "open files")] {
+        let error = SnapshotError::Full(raft_disk::DiskError {
+            action: "write",
+            path: "snapshot".to_owned(),
+            reason: errno.into(),
+        });
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
 /// No room, at any byte: an answer, and no harm, to the log least of all.
 #[test]
 fn a_full_disk_is_an_answer() {
