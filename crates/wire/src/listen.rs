@@ -150,6 +150,13 @@ fn set_user_timeout(stream: &impl AsFd, time: Duration) {
     let _ = socket2::SockRef::from(stream).set_tcp_user_timeout(Some(time));
 }
 
+/// See [`PROBE_PAUSE`].
+fn probe_while_silent(stream: &impl AsFd) {
+    let probes = socket2::TcpKeepalive::new().with_time(PROBE_PAUSE);
+    // A Unix socket refuses this, and does not need it.
+    let _ = socket2::SockRef::from(stream).set_tcp_keepalive(&probes.with_interval(PROBE_PAUSE));
+}
+
 impl Port {
     /// The accept loop of a port: gives each connection of `listener` a slot and a task, in which `routers` answer its requests. When
     /// `closing` resolves, it accepts no more, asks all connections to finish their open calls, and returns when they have ended. If
@@ -361,6 +368,7 @@ impl AsyncRead for CallerSocket {
         // terminal), so its socket gets a longer TCP user timeout than the usual few seconds.
         if self.received == 0 && !HTTP_2.starts_with(&new[..new.len().min(HTTP_2.len())]) {
             set_user_timeout(&socket(&self.io), self.connection.port.limits.reading_pause);
+            probe_while_silent(&socket(&self.io));
         }
         self.received = self.received.saturating_add(new.len());
         match read {

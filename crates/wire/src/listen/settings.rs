@@ -36,6 +36,10 @@ pub const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
 /// connection. (Over HTTP/2, a caller that stops reading answers no pings, and [`KEEP_ALIVE`] ends the connection.)
 pub const READING_PAUSE: Duration = Duration::from_secs(60);
 
+/// HTTP/1 has no pings, so the kernel probes such a connection when it has been silent for so long. Then a firewall or NAT does not
+/// forget it while the caller waits for a long request, or keeps it for the next one. Without an answer it ends after [`READING_PAUSE`].
+pub const PROBE_PAUSE: Duration = Duration::from_secs(15);
+
 /// How many bytes the system may hold for a connection before they are sent. A later message on the same
 /// connection waits behind no more than these.
 pub const UNSENT_BYTES: u32 = 128 << 10;

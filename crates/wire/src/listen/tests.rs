@@ -221,6 +221,23 @@ async fn a_body_that_stops_is_given_up() {
     assert!(exposition("x", &[&port]).contains("reason=\"body\"} 1\n"));
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_silent_connection_over_http_1_is_probed() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let mut caller = dial(2, listener.local_addr().unwrap()).await;
+    let (stream, from) = listener.accept().await.unwrap();
+    let socket = socket2::SockRef::from(&stream).try_clone().unwrap();
+    let port = Port::new("HTTPPort", Protocol::Web, Limits::default());
+    let slot = port.enter(Ends { from, to: NOWHERE }).await.unwrap();
+    let routers = Router::new().route("/", get(async || "here")).into();
+    let (_close, closing) = watch::channel(());
+    spawn_connection(Box::new(stream), slot, &routers, &closing);
+    ask(&mut caller).await.unwrap();
+    assert!(socket.keepalive().unwrap());
+    assert_eq!(socket.tcp_keepalive_time().unwrap(), PROBE_PAUSE);
+}
+
 /// `curl` that was stopped with Ctrl-Z goes on where it was. One that never reads frees its memory.
 #[tokio::test]
 async fn a_reader_may_pause_but_not_for_ever() {
