@@ -37,8 +37,15 @@ pub const COPIES: usize = 3;
 /// With so many copies a file is accepted. The others follow.
 pub const LEAST_COPIES: usize = 2;
 
-/// The uploads, downloads and copies that one gateway serves at the same time. Each needs up to 4 MiB of memory.
+/// The uploads, downloads and copies that one gateway serves at the same time, if it has the memory. Each needs up to 4 MiB.
 pub const TRANSFERS: usize = 256;
+
+/// The same for a node with so many bytes of memory. Transfers get half of it.
+pub fn transfers_for(memory: Option<u64>) -> usize {
+    memory.map_or(TRANSFERS, |bytes| {
+        (bytes >> 23).clamp(8, TRANSFERS as u64) as usize
+    })
+}
 
 /// The tickets that one entry opens. Their ids begin at a multiple of this.
 pub const TICKETS: u64 = 64;

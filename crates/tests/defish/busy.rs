@@ -3,9 +3,9 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use defish_core::limits::TRANSFERS;
+use defish_core::limits::{TRANSFERS, transfers_for};
 use rustix::process::Signal;
-use wire::listen::descriptors;
+use wire::listen::{descriptors, memory};
 
 use crate::clients::new_key;
 use crate::cluster::Process;
@@ -138,7 +138,7 @@ fn transfers_wait_for_their_turn_and_take_that_of_a_client_that_has_vanished() {
     let in_turn = [get, copy, delete, list("encoding-type=url")].map(|it| (it, true));
     for (request, waits) in at_once.into_iter().chain(in_turn) {
         // All turns are taken before each request.
-        vanished.resize_with(TRANSFERS + closed(), stall);
+        vanished.resize_with(transfers_for(memory::in_force()) + closed(), stall);
         let closed_before = closed();
         let answer = files.cluster.block_on(client().ask(request)).unwrap();
         let has_waited = closed() > closed_before;

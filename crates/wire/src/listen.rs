@@ -28,6 +28,7 @@
 mod body;
 mod connections;
 pub mod descriptors;
+pub mod memory;
 mod opening;
 mod settings;
 mod transfers;

@@ -2,18 +2,18 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::{body::HttpBody as _, http::Extensions};
 use bytes::Bytes;
-use defish_core::limits::{INLINE_BYTES, TRANSFERS};
+use defish_core::limits::{INLINE_BYTES, transfers_for};
 use futures_util::FutureExt as _;
 use http_body_util::LengthLimitError;
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use s3s::xml::{Deserialize, Deserializer};
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
-use wire::listen::{Call, Transfers};
+use wire::listen::{Call, Transfers, memory};
 
 use super::access::{check_headers_signed, check_unambiguous};
 use super::{UNRESERVED, presigned::check_presigned, version_2};
@@ -36,7 +36,11 @@ const TURN_WAIT: Duration = Duration::from_secs(20);
 /// A transfer whose client has neither sent nor read for so long gives its turn to one that waits.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
-static TURNS: Transfers = Transfers::new(TRANSFERS, TURN_WAIT, STALL_MAX);
+static TURNS: LazyLock<Transfers> = LazyLock::new(|| {
+    let count = transfers_for(memory::in_force());
+    tracing::info!("this node has memory for {count} transfers at the same time");
+    Transfers::new(count, TURN_WAIT, STALL_MAX)
+});
 
 /// Forms of browsers and bodies without a length have a shorter queue: each is in memory as a whole, before anybody knows who sends it.
 pub static BUFFER_TURNS: Transfers = Transfers::new(16, TURN_WAIT, STALL_MAX);
