@@ -292,6 +292,25 @@ fn the_addresses_of_nodes_and_the_name_of_a_download_are_synced() {
 }
 
 #[test]
+fn a_rescue_syncs_each_file_system_that_gets_a_file() {
+    let (files, other_disk) = (Files::started(1), tempfile::tempdir_in("/dev/shm").unwrap());
+    let (here, folder) = (files.file("here"), files.cluster.folder());
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    std::fs::create_dir(folder.join("out")).unwrap();
+    std::os::unix::fs::symlink(other_disk.path(), folder.join("out/photos")).unwrap();
+    let data = files.cluster.data(1);
+    let mut rescue = files.command(1, &["rescue", data.to_str().unwrap(), "out"]);
+    let library = tests::compile_for_preload("defish/failing_sync.c", &folder);
+    rescue.current_dir(&folder).env("LD_PRELOAD", library);
+    rescue.env("SYNCS_FAIL_WHILE", "/");
+    rescue.env("SYNCS_FAIL_OF", other_disk.path());
+    let ran = rescue.output().unwrap();
+    let warns = String::from_utf8_lossy(&ran.stderr).contains("keep the old disks");
+    assert!(!ran.status.success() && warns, "{ran:?}");
+}
+
+#[test]
 fn the_metrics_name_the_store_for_which_uploads_wait() {
     let mut files = Files::new(3);
     let (slow_disk, here) = (files.file("bad-disk"), files.file("here"));

@@ -3,9 +3,11 @@
 mod finding;
 mod joining;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _, stdout};
 use std::iter::repeat;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -31,6 +33,8 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
     check_destination(out)?;
     let (files, mut failed) = find_files(disks)?;
     let mut written = 0;
+    // One folder of each file system that got a file. A link or a mount in `out` can lead to another one.
+    let mut to_sync = BTreeMap::new();
     // The newest versions come first, or an old version of `log` could take the name of the file `log.7`.
     let versions = files
         .iter()
@@ -47,6 +51,10 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
         let result = rescue(parts, places.chain((0..SAME_IDS_MAX).map(renamed)));
         written += u64::from(result.is_ok());
         failed += u64::from(result.is_err());
+        if let Some(folder) = result.as_ref().ok().and_then(|it| it.parent()) {
+            let device = folder.metadata().map(|it| it.dev()).ok();
+            to_sync.insert(device, folder.to_owned());
+        }
         match &result {
             Ok(place) if *place == out.join(&name) => {}
             Ok(place) => say(format!("a version of {name} is {}", place.display())),
@@ -59,8 +67,9 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
             say(format!("{file} came in parts, up to part {last}. {doubt}"));
         }
     }
-    if out.is_dir() {
-        sync_names(out)?;
+    let out_if_made = out.is_dir().then(|| out.to_owned());
+    for folder in to_sync.into_values().chain(out_if_made) {
+        sync_names(&folder)?;
     }
     let note = "Files of up to 1 KiB are in the log, and not on the disks";
     let written = files_counted(written);
@@ -138,7 +147,7 @@ fn check_destination(out: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Syncs the names of the new files and folders in `out`, whose bytes are synced already. The user may wipe the old disks next.
+/// Syncs the names on the file system of `out`. The bytes of the new files are synced already. The user may wipe the old disks next.
 fn sync_names(out: &Path) -> Result<()> {
     match File::open(out).and_then(|folder| sync_whole_disk(&folder)) {
         // Some network file systems have no `fsync` for folders.
