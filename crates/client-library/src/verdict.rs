@@ -474,7 +474,14 @@ impl<'a> ClusterView<'a> {
                 ));
             }
             let what = "There is no leader, though enough voters live";
-            let advice = "an election takes a few seconds. If it does not end, look whether the nodes reach each other";
+            let advice = match self.answers.iter().any(|it| has_full_disk(it)) {
+                true => {
+                    "a node cannot vote while its disk is full. Free some space on the nodes whose alarms say so"
+                }
+                false => {
+                    "an election takes a few seconds. If it does not end, look whether the nodes reach each other"
+                }
+            };
             return Some(rated(State::Down, what, advice));
         };
         let answer = self.answers.iter().find(|it| is_answer_of(it, leader));
@@ -574,6 +581,12 @@ fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     rated(State::Look, what, advice)
 }
 
+/// Whether the node has an alarm that it cannot write its log for lack of room.
+fn has_full_disk(answer: &StatusReply) -> bool {
+    let mut alarms = answer.alarms.iter();
+    alarms.any(|it| it.starts_with("the disk is full"))
+}
+
 /// The warnings (`State::Look`) for the operator in the status answer of one node: a slow disk, a log that is nearly full, and
 /// the alarms that the node itself has raised. Each has a description and advice, which may be empty.
 fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
@@ -583,7 +596,8 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
     let mut troubles = Vec::new();
     let disk_ms = answer.disk_usual_ms.unwrap_or(answer.disk_ms);
     let log_bytes_max = answer.max_log_bytes;
-    if disk_ms >= DISK_SLOW_MS {
+    // A write that waits for room takes long, too.
+    if disk_ms >= DISK_SLOW_MS && !has_full_disk(answer) {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
         troubles.push(rated(State::Look, what, "look what else uses that disk"));
     }
@@ -1294,6 +1308,18 @@ mod tests {
             let verdict = judge(&[&answer], &Seen::default());
             assert_eq!(verdict.troubles[0].advice, advice);
         }
+    }
+
+    #[test]
+    fn full_disks_are_not_taken_for_slow_ones_or_for_a_fault_of_the_network() {
+        let mut answers = cluster(3);
+        for answer in &mut answers {
+            (answer.leader, answer.disk_ms) = (None, 10_000);
+            answer.alarms = vec!["the disk is full: cannot write".to_owned()];
+        }
+        let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
+        assert!(verdict.to_string().contains("Free some space"), "{verdict}");
+        assert_eq!(verdict.troubles.len(), 1 + 3, "{verdict:?}");
     }
 
     #[test]
