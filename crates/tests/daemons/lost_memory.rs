@@ -335,6 +335,7 @@ fn the_only_voter_waits_for_its_log() {
     says_so(&cluster, 1);
     std::thread::sleep(ELECTION);
     says_so(&cluster, 1);
+    assert!(http_of(&cluster, 1, "GET /readyz").contains("there will be none"));
     std::fs::rename(&aside, folder(&cluster, 1, "raft")).unwrap();
     is_whole_again(&mut cluster, "the folder is back");
     assert_eq!(id(&cluster, 1), before);

@@ -153,7 +153,8 @@ impl Waiting<'_> {
     fn show_status(&self, others_have_leader: bool, other_cluster: Option<ClusterId>) {
         let outlook = match (others_have_leader, other_cluster) {
             (true, _) => "the others have a leader, so this happens soon".to_owned(),
-            (false, None) => "no other node says that there is a leader".to_owned(),
+            (false, None) => "no other node says that there is a leader. If most voters have lost their logs, there will be none: \
+                 see \"Lost data\" in scripts/README.md".to_owned(),
             (false, Some(other_cluster)) => format!(
                 "the nodes that answer belong to cluster {other_cluster}, and this one to {}. If that cluster took the place of \
                  this one, stop this node, remove its data directory {}, and start it: it joins as a new node. {KEEP_FILES}",
