@@ -45,7 +45,9 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
     let mut alarms = alarms(shared, configuration, view);
     alarms.extend(inspection.as_ref().and_then(|it| full_disk(shared, it)));
     alarms.extend(inspection.as_ref().and_then(|it| newer_version(shared, it)));
-    alarms.extend(inspection.iter().flat_map(|it| wrong_dates(shared, it)));
+    if let Some(it) = &inspection {
+        alarms.extend(wrong_dates(shared, it.date_ms, &it.clocks_ms));
+    }
     // Cluster-wide warnings come only from the leader: votes in one zone, credentials that expire soon, and an unfinished switch to TLS.
     if shared.leads() {
         let inspection = inspection.as_ref();
@@ -244,25 +246,34 @@ fn majority_in_one_zone(
 /// The leader's warnings about wrong clocks, for `status` (rule: dates). The date that the leader stamps on new entries follows the
 /// clocks of most voters, but never goes back. There is one warning for each voter whose clock is far from that of the majority, and
 /// one if the date of entries is far ahead, because the clocks were set back.
-fn wrong_dates(shared: &DaemonState, inspection: &Inspection) -> Vec<String> {
-    let Some((entry_date_ms, majority_clock_ms)) = inspection.date_ms else {
+fn wrong_dates(
+    shared: &DaemonState,
+    date_ms: Option<(u64, u64)>,
+    clocks: &BTreeMap<NodeId, u64>,
+) -> Vec<String> {
+    let Some((entry_date_ms, majority_clock_ms)) = date_ms else {
         return Vec::new();
     };
-    let clocks = &inspection.clocks_ms;
+    let stands_still = entry_date_ms.saturating_sub(majority_clock_ms) > CLOCK_OFF_MS;
     let wrong = clocks.iter();
     let wrong = wrong.filter(|(_, shown_ms)| is_wrong(**shown_ms, majority_clock_ms, clocks));
     let mut sentences: Vec<String> = wrong
         .map(|(node, shown_ms)| {
             let (name, shown) = (shared.reference(*node).name, wire::date(*shown_ms));
-            // The sentence calls the majority's clock "the log", since the dates in the log usually follow it.
-            let log = wire::date(majority_clock_ms);
-            format!(
-                "the clock of {name} shows {shown}, and by the log it is {log}. Set the clock right. If the log is wrong, set \
-                 the clocks of the other nodes right"
-            )
+            let usual = wire::date(majority_clock_ms);
+            match stands_still {
+                // This may be the only right clock, as after a boot of machines without a battery.
+                true => format!(
+                    "the clock of {name} shows {shown}, and those of most voters show {usual}. Set the wrong clocks right"
+                ),
+                false => format!(
+                    "the clock of {name} shows {shown}, and by the log it is {usual}. Set the clock right. If the log is wrong, \
+                     set the clocks of the other nodes right"
+                ),
+            }
         })
         .collect();
-    if entry_date_ms.saturating_sub(majority_clock_ms) > CLOCK_OFF_MS {
+    if stands_still {
         sentences.push(format!(
             "the date of new entries stands still at {}, because the clocks of most voters show {}. When the clocks are \
              right, `raft-client set-date` sets the date back",
@@ -308,6 +319,19 @@ mod tests {
             let of_voters = (0..).map(NodeId).zip(clocks.map(in_ms)).collect();
             let is_named = |it: &u64| is_wrong(in_ms(*it), in_ms(log), &of_voters);
             assert_eq!(Vec::from_iter(clocks.into_iter().filter(is_named)), wrong);
+        }
+    }
+
+    #[test]
+    fn the_only_right_clock_is_not_blamed_when_the_others_have_gone_back() {
+        let (node, early, late) = (crate::shared::tests::new_node(), 1 << 40, 1 << 41);
+        let clocks = (0..).map(NodeId).zip([early, early, late]).collect();
+        for (log, words) in [
+            (early, "by the log it is"),
+            (late, "those of most voters show"),
+        ] {
+            let alarms = wrong_dates(&node, Some((log, early)), &clocks);
+            assert!(alarms[0].contains(words), "{alarms:?}");
         }
     }
 
