@@ -451,7 +451,8 @@ impl Commits {
         };
         Some(Over::Unusable(format!(
             "from entry {index} on version {version} of its behaviour is in force, and it runs {runs}. Start a program \
-             that runs version {version}; until then this node votes and stores entries, and applies none"
+             that runs version {version}; until then this node votes and stores entries, and applies none. If the other nodes run \
+             another program, correct StateMachineCommand"
         )))
     }
 
