@@ -288,6 +288,19 @@ impl Alarm {
     }
 }
 
+/// Whether two texts differ at most in the seconds of their [dates](wire::date). An alarm that names the present time would otherwise be
+/// logged each second.
+fn says_the_same(one: &str, other: &str) -> bool {
+    fn without_seconds(text: &str) -> impl Iterator<Item = &str> {
+        let pieces = text.split_inclusive(" GMT");
+        pieces.map(|piece| match piece.strip_suffix(" GMT") {
+            Some(time) => time.trim_end_matches(|it: char| it.is_ascii_digit()),
+            None => piece,
+        })
+    }
+    without_seconds(one).eq(without_seconds(other))
+}
+
 /// What is known of other clusters.
 #[derive(Default)]
 pub struct OtherClusters {
@@ -625,7 +638,10 @@ impl DaemonState {
             return;
         };
         // The alarm is new, or its text has changed.
-        if alarms.get(&name).map(|alarm| &alarm.sentence) != Some(&sentence) {
+        if !alarms
+            .get(&name)
+            .is_some_and(|it| says_the_same(&it.sentence, &sentence))
+        {
             if !alarms.contains_key(&name) {
                 if matches!(name, Cow::Owned(_)) && alarms.len() >= MAX_ALARMS {
                     return;
@@ -747,6 +763,14 @@ pub mod tests {
     pub fn new_node() -> DaemonState {
         let addresses = AddressBook::open(Path::new("none")).never_saved();
         DaemonState::new(NodeId(1), 1, Arc::default(), addresses).unwrap()
+    }
+
+    #[test]
+    fn an_alarm_that_names_the_time_is_news_once_a_minute() {
+        let alarm = |seconds: u64, entry| format!("{}: entry {entry}", wire::date(seconds * 1000));
+        let later = [alarm(59, 1), alarm(60, 1), alarm(0, 2)];
+        let is_same = later.map(|it| says_the_same(&alarm(0, 1), &it));
+        assert_eq!(is_same, [true, false, false]);
     }
 
     /// The volumes of this node are not mounted yet, and its configuration still has the token with which it has joined.
