@@ -476,7 +476,7 @@ impl<'a> ClusterView<'a> {
             let what = "There is no leader, though enough voters live";
             let advice = match self.answers.iter().any(|it| has_full_disk(it)) {
                 true => {
-                    "a node cannot vote while its disk is full. Free some space on the nodes whose alarms say so"
+                    "a node cannot vote while its disk is full: do what its alarm says. Then look whether the nodes reach each other"
                 }
                 false => {
                     "an election takes a few seconds. If it does not end, look whether the nodes reach each other"
@@ -1318,7 +1318,10 @@ mod tests {
             answer.alarms = vec!["the disk is full: cannot write".to_owned()];
         }
         let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
-        assert!(verdict.to_string().contains("Free some space"), "{verdict}");
+        assert!(
+            verdict.to_string().contains("its disk is full"),
+            "{verdict}"
+        );
         assert_eq!(verdict.troubles.len(), 1 + 3, "{verdict:?}");
     }
 

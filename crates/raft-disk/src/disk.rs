@@ -112,7 +112,7 @@ impl DiskError {
     }
 
     /// A sentence that names the failure, and says what there is no room for and what helps.
-    pub(crate) fn want_of_room(&self) -> String {
+    pub fn want_of_room(&self) -> String {
         match lacks_descriptors(&self.reason) {
             true => format!("too many files are open: {self}. Raise the limit of open files"),
             false if self.reason.kind() == io::ErrorKind::FileTooLarge => {

@@ -70,7 +70,7 @@ impl Disk {
                     if !failure.is_for_want_of_room() || *daemon.stopping.borrow() {
                         return daemon.end(Ending::Failed(failure.to_string()));
                     }
-                    daemon.alarm(FULL_ALARM, Some(failure.to_string()));
+                    daemon.alarm(FULL_ALARM, Some(failure.want_of_room()));
                     std::thread::sleep(ROOM_INTERVAL);
                 }
                 // `None` clears the alarm.
@@ -139,7 +139,7 @@ impl Disk {
                 match written.map_err(|error| error.to_string())? {
                     // The disk is full, or too many files are open.
                     Err(IdentityError::Disk(failure)) if failure.is_for_want_of_room() => {
-                        shared.alarm(BIND_ALARM, Some(failure.to_string()));
+                        shared.alarm(BIND_ALARM, Some(failure.want_of_room()));
                         tokio::time::sleep(ROOM_INTERVAL).await;
                     }
                     written => {
