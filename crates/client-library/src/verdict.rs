@@ -581,7 +581,8 @@ fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     rated(State::Look, what, advice)
 }
 
-/// Whether the node has an alarm that it cannot write its log for lack of room.
+/// Whether the node has an alarm that it cannot write its log for lack of room. Alarms are only text, so this looks for the words with
+/// which `DiskError::want_of_room` in `raft-disk` begins.
 fn has_full_disk(answer: &StatusReply) -> bool {
     let mut alarms = answer.alarms.iter();
     alarms.any(|it| it.starts_with("the disk is full"))
@@ -596,7 +597,7 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
     let mut troubles = Vec::new();
     let disk_ms = answer.disk_usual_ms.unwrap_or(answer.disk_ms);
     let log_bytes_max = answer.max_log_bytes;
-    // A write that waits for room takes long, too.
+    // Writes to a full disk wait for room. That must not be reported as a slow disk.
     if disk_ms >= DISK_SLOW_MS && !has_full_disk(answer) {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
         troubles.push(rated(State::Look, what, "look what else uses that disk"));

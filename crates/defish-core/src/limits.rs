@@ -40,7 +40,8 @@ pub const LEAST_COPIES: usize = 2;
 /// The uploads, downloads and copies that one gateway serves at the same time, if it has the memory. Each needs up to 4 MiB.
 pub const TRANSFERS: usize = 256;
 
-/// The same for a node with so many bytes of memory. Transfers get half of it.
+/// How many transfers a node runs at the same time, if it has `memory` bytes: one for each 8 MiB, so that they need about half of it.
+/// The result is between 8 and [`TRANSFERS`]. If the memory is not known, it is [`TRANSFERS`].
 pub fn transfers_for(memory: Option<u64>) -> usize {
     memory.map_or(TRANSFERS, |bytes| {
         (bytes >> 23).clamp(8, TRANSFERS as u64) as usize

@@ -245,7 +245,7 @@ fn majority_in_one_zone(
 
 /// The leader's warnings about wrong clocks, for `status` (rule: dates). The date that the leader stamps on new entries follows the
 /// clocks of most voters, but never goes back. There is one warning for each voter whose clock is far from that of the majority, and
-/// one if the date of entries is far ahead, because the clocks were set back.
+/// one if the date of entries is far ahead, because the clocks were set back. `date_ms` has the date of entries, and the majority's clock.
 fn wrong_dates(
     shared: &DaemonState,
     date_ms: Option<(u64, u64)>,
@@ -262,7 +262,7 @@ fn wrong_dates(
             let (name, shown) = (shared.reference(*node).name, wire::date(*shown_ms));
             let usual = wire::date(majority_clock_ms);
             match stands_still {
-                // This may be the only right clock, as after a boot of machines without a battery.
+                // This clock may be the only right one: machines whose clocks have no battery start with an old date.
                 true => format!(
                     "the clock of {name} shows {shown}, and those of most voters show {usual}. Set the wrong clocks right"
                 ),

@@ -41,7 +41,7 @@ mod tests {
     fn the_lowest_limit_of_the_machine_and_all_groups_counts() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(lowest_limit(root.path()), None);
-        // Each file comes on top of those before it.
+        // Each step writes one file, and keeps the files of the earlier steps.
         for (file, text, limit) in [
             ("proc/meminfo", "MemTotal:    8 kB\nMemFree: 1 kB\n", 8192),
             ("proc/self/cgroup", "0::/pod/a:b\n", 8192),
