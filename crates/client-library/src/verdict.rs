@@ -474,9 +474,9 @@ impl<'a> ClusterView<'a> {
                 ));
             }
             let what = "There is no leader, though enough voters live";
-            let advice = match self.answers.iter().any(|it| has_full_disk(it)) {
+            let advice = match self.answers.iter().any(|it| it.log_waits_for_room) {
                 true => {
-                    "a node cannot vote while its disk is full: do what its alarm says. Then look whether the nodes reach each other"
+                    "a node cannot vote while it cannot write its log: do what its alarm says. Then look whether the nodes reach each other"
                 }
                 false => {
                     "an election takes a few seconds. If it does not end, look whether the nodes reach each other"
@@ -581,13 +581,6 @@ fn belongs_elsewhere(stranger: &StatusReply) -> RatedTrouble {
     rated(State::Look, what, advice)
 }
 
-/// Whether the node has an alarm that it cannot write its log for lack of room. Alarms are only text, so this looks for the words with
-/// which `DiskError::want_of_room` in `raft-disk` begins.
-fn has_full_disk(answer: &StatusReply) -> bool {
-    let mut alarms = answer.alarms.iter();
-    alarms.any(|it| it.starts_with("the disk is full"))
-}
-
 /// The warnings (`State::Look`) for the operator in the status answer of one node: a slow disk, a log that is nearly full, and
 /// the alarms that the node itself has raised. Each has a description and advice, which may be empty.
 fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
@@ -598,7 +591,7 @@ fn alarms_of(answer: &StatusReply) -> Vec<RatedTrouble> {
     let disk_ms = answer.disk_usual_ms.unwrap_or(answer.disk_ms);
     let log_bytes_max = answer.max_log_bytes;
     // Writes to a full disk wait for room. That must not be reported as a slow disk.
-    if disk_ms >= DISK_SLOW_MS && !has_full_disk(answer) {
+    if disk_ms >= DISK_SLOW_MS && !answer.log_waits_for_room {
         let what = format!("the disk of {name} is slow: a write takes {disk_ms} ms");
         troubles.push(rated(State::Look, what, "look what else uses that disk"));
     }
@@ -1317,10 +1310,11 @@ mod tests {
         for answer in &mut answers {
             (answer.leader, answer.disk_ms) = (None, 10_000);
             answer.alarms = vec!["the disk is full: cannot write".to_owned()];
+            answer.log_waits_for_room = true;
         }
         let verdict = judge(&answers.iter().collect::<Vec<_>>(), &Seen::default());
         assert!(
-            verdict.to_string().contains("its disk is full"),
+            verdict.to_string().contains("cannot write its log"),
             "{verdict}"
         );
         assert_eq!(verdict.troubles.len(), 1 + 3, "{verdict:?}");

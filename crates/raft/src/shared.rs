@@ -58,6 +58,9 @@ use crate::shared::waiters::Waiters;
 /// Name of the alarm while a follower waits for room on its disk.
 pub const ROOM_ALARM: &str = "room";
 
+/// Name of the alarm while a write of the log fails, because the disk is full or too many files are open.
+pub const FULL_ALARM: &str = "disk-full";
+
 /// The state of the core, as the driver publishes it.
 #[derive(Clone, Debug)]
 pub struct CoreView {
@@ -663,6 +666,15 @@ impl DaemonState {
     /// Whether the alarm of that name is raised.
     pub fn has_alarm(&self, name: &str) -> bool {
         locked(&self.alarms).contains_key(name)
+    }
+
+    /// The possible reasons why this node knows no leader, for people.
+    pub fn why_no_leader(&self) -> String {
+        let usual = "an election is under way, or fewer than a majority of the voters are up and reach each other";
+        match locked(&self.alarms).get(FULL_ALARM) {
+            Some(full) => format!("{usual}. This node cannot vote, because {}", full.sentence),
+            None => usual.to_owned(),
+        }
     }
 
     /// Fails if this node lacks the entry at `index`, and cannot take it now. The client should ask another node, and not wait here.

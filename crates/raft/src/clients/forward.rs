@@ -149,8 +149,7 @@ impl Forwarder {
             Ok(Ok(core)) => Ok(core.leader.map_or(Route::Here, Route::There)),
             _ => Err(self.status(
                 ErrorKind::NoLeader,
-                "no leader is known here: an election is under way, or fewer than a majority of the voters \
-                 are up and reach each other",
+                &format!("no leader is known here: {}", self.shared.why_no_leader()),
             )),
         }
     }

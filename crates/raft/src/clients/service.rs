@@ -351,7 +351,7 @@ impl ClientService {
         });
         say!(info, "PUTENTRY-X", "timed out: {reason}");
         let lacks_majority = matches!(facts.voters, Some((_, _, false)));
-        (reason, facts.has_leader && !lacks_majority)
+        (reason, facts.no_leader.is_none() && !lacks_majority)
     }
 
     /// The check behind `/readyz`: says why this node serves no requests, or `None` if it does. It looks at this node's own state, has a

@@ -16,10 +16,7 @@ use crate::limits::{ROOM_INTERVAL, WITNESS_INTERVAL};
 use crate::locked;
 use crate::node::directory::{FOLDER, WITNESS_FOLDER};
 use crate::node::disk_space::{DiskSpace, segment_bytes};
-use crate::shared::{DaemonState, Ending};
-
-/// Name of the alarm while the disk is full.
-const FULL_ALARM: &str = "disk-full";
+use crate::shared::{DaemonState, Ending, FULL_ALARM};
 
 /// Name of the alarm while there is no room for the identity file.
 const BIND_ALARM: &str = "identity";

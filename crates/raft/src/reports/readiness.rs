@@ -20,7 +20,8 @@ pub struct Facts {
     pub founding: String,
     /// It takes no part in its cluster, because of a recovery.
     pub stands_aside: bool,
-    pub has_leader: bool,
+    /// Why it knows no leader. `None`: it knows one.
+    pub no_leader: Option<String>,
     /// A second node has joined at some time, or the cluster was founded for a single node (rule: founding).
     pub takes_entries: bool,
     /// Only on a leader: the number of voters that answer it, itself included, the number of all voters, and whether a
@@ -61,7 +62,7 @@ impl Facts {
             // What a node without a cluster waits for.
             founding: crate::locked(&shared.founding).clone(),
             stands_aside: shared.recovery_promise().is_some(),
-            has_leader: core.leader.is_some(),
+            no_leader: core.leader.is_none().then(|| shared.why_no_leader()),
             // A new cluster takes writes only once it has had a second node, unless it was founded as a single node.
             takes_entries: core.latest.grown,
             voters,
@@ -93,11 +94,10 @@ impl Facts {
             _ if self.stands_aside => {
                 "this node takes no part because of a recovery: see its alarm".to_owned()
             }
-            _ if !self.has_leader => {
-                "no leader is known: an election is under way, or fewer than a \
-                                      majority of the voters are up and reach each other"
-                    .to_owned()
-            }
+            Facts {
+                no_leader: Some(why),
+                ..
+            } => format!("no leader is known: {why}"),
             // `false`: those that answer are no majority.
             Facts {
                 voters: Some((answering, voters, false)),
@@ -140,7 +140,6 @@ mod tests {
     fn serving() -> Facts {
         Facts {
             in_cluster: true,
-            has_leader: true,
             takes_entries: true,
             machine_answers: true,
             applied: 90,
@@ -164,7 +163,10 @@ mod tests {
                 },
                 "no cluster yet: waiting to be taken in",
             ),
-            (|facts| facts.has_leader = false, "no leader is known"),
+            (
+                |facts| facts.no_leader = Some(String::new()),
+                "no leader is known",
+            ),
             (
                 |facts| facts.voters = Some((1, 3, false)),
                 "no majority: 1 of 3 voters",

@@ -16,7 +16,7 @@ use crate::locked;
 use crate::reports::readiness::Facts;
 use crate::shared::credentials::expiry_warnings;
 use crate::shared::inbox::Inspection;
-use crate::shared::{DaemonState, ROOM_ALARM};
+use crate::shared::{DaemonState, FULL_ALARM, ROOM_ALARM};
 
 /// A new leader names no node that has not reported any version yet before it has led for so long.
 const REPORTS_PATIENCE: Duration = Duration::from_secs(10);
@@ -87,6 +87,7 @@ pub async fn status(shared: &DaemonState, view: &MemberView) -> pb::StatusReply 
         max_log_bytes: shared.config.max_log_bytes,
         disk_ms: millis_u32(fsync_time.unwrap_or_default()),
         disk_usual_ms: inspection.as_ref().map(|it| millis_u32(it.usual_sync)),
+        log_waits_for_room: shared.has_alarm(FULL_ALARM),
         // These two are about a recovery: the replacement of a cluster that has lost its majority by a new one.
         recovered: recovery::what_was_done(shared).unwrap_or_default(),
         takes_no_part: recovery::stands_aside(shared),

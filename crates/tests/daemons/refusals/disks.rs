@@ -368,6 +368,30 @@ fn a_full_disk_refuses_writes_and_goes_on_when_there_is_room() {
     drop(cluster);
 }
 
+#[test]
+fn clients_hear_that_full_disks_keep_the_nodes_from_voting() {
+    let mut cluster = Cluster::new(3);
+    let library = tests::compile_for_preload("daemons/full_log.c", &cluster.folder());
+    let full = cluster.folder().join("full");
+    cluster.set("LD_PRELOAD", library.to_str().unwrap());
+    cluster.set("FULL_WHILE", full.to_str().unwrap());
+    cluster.start_all();
+    cluster.wait_for_voters(3, SOON);
+    let leader = cluster.wait_for_leader(&[1, 2, 3], None, SOON);
+    std::fs::write(&full, "").unwrap();
+    cluster.kill(leader);
+    cluster.eventually("a write hears the reason", SOON, |cluster| {
+        let put = cluster.raft_client(&["--timeout", "2s", "PUT", "a", "b"]);
+        sentence(&put).find("cannot vote, because the disk is full")
+    });
+    cluster.eventually("status names it", SOON, |cluster| {
+        let status = cluster.raft_client(&["status"]).stdout;
+        String::from_utf8_lossy(&status).find("cannot write its log")
+    });
+    std::fs::remove_file(&full).unwrap();
+    cluster.eventually("a write", SOON, |it| it.put(leader % 3 + 1, "PUT a b").ok());
+}
+
 /// A crash in the middle of a restore leaves data files that the state does not use.
 #[test]
 fn a_state_machine_starts_on_a_disk_that_its_own_leftovers_fill() {
