@@ -153,7 +153,7 @@ pub const EXIT_CODES: &[Meaning] = {
         ),
         no_entry(
             NoRecovery,
-            "recover: a majority or a better log can be seen, another recovery came first, or nobody said yes",
+            "recover: no log to begin with, a majority or a better log can be seen, another recovery came first, or nobody said yes",
         ),
         no_entry(
             BreaksContract,

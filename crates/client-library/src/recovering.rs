@@ -258,8 +258,7 @@ impl Client {
             Self::source_candidates(&logs, &resolved.addresses, stopped.as_ref())?;
         // The best log has the highest last term, and then the highest last index. `None`: no node is preferred in a tie.
         let Some((source, cluster_id)) = best(&candidates, None).zip(clusters.pop_first()) else {
-            let endpoints = &self.options.endpoints;
-            return Err(no_node_answered(unanswered, resolved.unresolved, endpoints));
+            return Err(self.without_source(unanswered, resolved.unresolved));
         };
         let mut survivors = Survivors {
             credentials: self.options.credentials.clone(),
@@ -275,6 +274,23 @@ impl Client {
         };
         survivors.leave_out_other_clusters();
         Ok(survivors)
+    }
+
+    /// The error when no endpoint has told of its log. A node that runs without a usable log refuses, and says why.
+    fn without_source(
+        &self,
+        failures: BTreeMap<SocketAddr, CallFailure>,
+        unresolved: Vec<String>,
+    ) -> ClientError {
+        let has_refused = |it| matches!(it, &CallFailure::Refused(_));
+        let one_runs = failures.values().any(has_refused);
+        match no_node_answered(failures, unresolved, &self.options.endpoints) {
+            ClientError::NoNodeAnswered { tried } if one_runs => ClientError::NoRecovery(format!(
+                "no endpoint has a log to begin with: {tried}. Nothing was changed. Name another node, or stop one and use --data: see \
+                 \"When most machines are gone for good\" in scripts/README.md"
+            )),
+            other => other,
+        }
     }
 
     /// For a disaster recovery: selects from `logs` the nodes whose log the new cluster may start from. These are those that the user

@@ -336,6 +336,12 @@ fn the_only_voter_waits_for_its_log() {
     std::thread::sleep(ELECTION);
     says_so(&cluster, 1);
     assert!(http_of(&cluster, 1, "GET /readyz").contains("there will be none"));
+    let refused = cluster.raft_client(&["recover", "--yes"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        said.starts_with("Not recovered") && said.contains("--data"),
+        "{said}"
+    );
     std::fs::rename(&aside, folder(&cluster, 1, "raft")).unwrap();
     is_whole_again(&mut cluster, "the folder is back");
     assert_eq!(id(&cluster, 1), before);
