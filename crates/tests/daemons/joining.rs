@@ -99,6 +99,27 @@ fn a_first_token_that_cannot_be_read_is_reported_and_read_later() {
 }
 
 #[test]
+fn a_new_node_with_a_wrong_clock_is_not_told_to_begin_a_cluster() {
+    let mut cluster = begun(1, &[]);
+    cluster.wait_for_voters(1, SOON);
+    let said = succeeds(&cluster, &["token"]);
+    let clock = tests::compile_for_preload("daemons/fast_clock.c", &cluster.folder());
+    let new = cluster.add();
+    cluster.set_for(new, TOKEN, &token(&said));
+    cluster.set_for(new, "LD_PRELOAD", clock.to_str().unwrap());
+    cluster.start(new);
+    // Each attempt names another time. Advice would come with the tenth.
+    let mut attempts = Vec::new();
+    cluster.eventually("eleven attempts", 2 * SOON, |cluster| {
+        let reason = cluster.status(new)?.not_serving;
+        attempts.extend(reason.contains("Compare the clocks").then_some(reason));
+        attempts.dedup();
+        (attempts.len() > 10).then_some(())
+    });
+    assert!(!attempts.concat().contains("secure init"), "{attempts:?}");
+}
+
+#[test]
 fn a_token_that_has_ended_in_an_idle_cluster_does_not_come_back() {
     let mut cluster = Cluster::new(1);
     let data = cluster.node(1).data.clone();

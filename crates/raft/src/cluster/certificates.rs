@@ -43,7 +43,7 @@ const FAILURES_SHOWN: usize = 3;
 /// settings. After any failure the next node is tried, so one faulty node cannot block this one.
 ///
 /// # Errors
-/// The first denial, because it says most. If no node denied the request, some of the other failures.
+/// The first denial, or [`TlsError::Clocks`], because these say most. Otherwise some of the other failures.
 async fn ask<T>(
     shared: &DaemonState,
     credential: &Credential,
@@ -55,7 +55,7 @@ async fn ask<T>(
     let mut asked = BTreeSet::new();
     // The error shows `answers` first. They say more than `failures` to reach a node, which may just be another new one.
     let (mut answers, mut failures) = (Vec::new(), Vec::new());
-    let mut first_denial = None;
+    let mut clear_reason = None;
     while let Some(address) = addresses.pop_front() {
         // Ask each address once, and only a limited number of them.
         if asked.len() >= MAX_DISCOVERED || !asked.insert(address) {
@@ -74,13 +74,20 @@ async fn ask<T>(
         match timeout(CERTIFY_DEADLINE, client.certify(request.clone())).await {
             Ok(Ok(reply)) => match accept(reply.get_ref()) {
                 Ok(accepted) => return Ok(accepted),
-                Err(error) => answers.push(format!("{address} is of no use: {error}")),
+                Err(error) => {
+                    let error =
+                        anyhow::Error::new(error).context(format!("{address} is of no use"));
+                    answers.push(format!("{error:#}"));
+                    if do_clocks_differ(&error) {
+                        clear_reason.get_or_insert(error);
+                    }
+                }
             },
             Ok(Err(status)) => {
                 let failure = format!("{address} says: {}", status_line(&status));
                 let detail = detail_of(&status).unwrap_or_default();
                 if detail.kind() == ErrorKind::Denied {
-                    first_denial.get_or_insert(failure.clone());
+                    clear_reason.get_or_insert(anyhow::Error::msg(failure.clone()));
                 }
                 answers.push(failure);
                 // Only the leader can let a new node in, and the error may say where it is.
@@ -100,9 +107,12 @@ async fn ask<T>(
         "no other node is known here: Introducers names where to look, and its names must resolve"
     );
     answers.truncate(FAILURES_SHOWN);
-    Err(anyhow::Error::msg(
-        first_denial.unwrap_or(answers.join("; ")),
-    ))
+    Err(clear_reason.unwrap_or_else(|| anyhow::Error::msg(answers.join("; "))))
+}
+
+/// Whether a node has signed a certificate that has ended already by the clock here.
+pub fn do_clocks_differ(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(TlsError::Clocks { .. }))
 }
 
 /// Where a node may be that signs certificates, with the likeliest first.

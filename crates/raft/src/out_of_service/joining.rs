@@ -41,7 +41,7 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
     // `status` shows "no-certificate" as the role.
     let service = OutOfService::new(shared, "no-certificate", refusal);
     let asks = async {
-        let (mut failures, mut advice, began) = (0, String::new(), Instant::now());
+        let (mut failures, began) = (0, Instant::now());
         loop {
             let reason = match certificates::apply_for(&service.shared, &applicant).await {
                 Ok(file) => {
@@ -50,11 +50,13 @@ pub async fn join(id: NodeId, config: &Arc<Config>, listeners: &Listeners) -> an
                 Err(reason) => reason,
             };
             // The advice comes late, because nodes that start together wait a few seconds for each other. An operator who followed it
-            // during that time would get two clusters.
+            // during that time would get two clusters. If only the clocks differ, the cluster runs and the token is good.
             failures += 1;
-            if failures == CERTIFY_PATIENCE {
-                advice = advice_for(&config.data_dir);
-            }
+            let advice =
+                match failures < CERTIFY_PATIENCE || certificates::do_clocks_differ(&reason) {
+                    true => String::new(),
+                    false => advice_for(&config.data_dir),
+                };
             let sentence = format!(
                 "this node is new, and asks for the certificate that it needs to join: {reason:#}{advice}"
             );
