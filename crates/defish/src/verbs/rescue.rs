@@ -35,6 +35,10 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
     let mut written = 0;
     // One folder of each file system that got a file. A link or a mount in `out` can lead to another one.
     let mut to_sync = BTreeMap::new();
+    let mut sync_later = |folder: &Path| {
+        let device = folder.metadata().map(|it| it.dev()).ok();
+        to_sync.insert(device, folder.to_owned());
+    };
     // The newest versions come first, or an old version of `log` could take the name of the file `log.7`.
     let versions = files
         .iter()
@@ -52,8 +56,7 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
         written += u64::from(result.is_ok());
         failed += u64::from(result.is_err());
         if let Some(folder) = result.as_ref().ok().and_then(|it| it.parent()) {
-            let device = folder.metadata().map(|it| it.dev()).ok();
-            to_sync.insert(device, folder.to_owned());
+            sync_later(folder);
         }
         match &result {
             Ok(place) if *place == out.join(&name) => {}
@@ -67,10 +70,10 @@ pub fn run(disks: &[PathBuf], out: &Path) -> Result<()> {
             say(format!("{file} came in parts, up to part {last}. {doubt}"));
         }
     }
-    let out_if_made = out.is_dir().then(|| out.to_owned());
-    for folder in to_sync.into_values().chain(out_if_made) {
-        sync_names(&folder)?;
+    if out.is_dir() {
+        sync_later(out);
     }
+    to_sync.values().try_for_each(|it| sync_names(it))?;
     let note = "Files of up to 1 KiB are in the log, and not on the disks";
     let written = files_counted(written);
     say(format!("rescued to {}: {written}. {note}", out.display()));
