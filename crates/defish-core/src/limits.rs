@@ -40,12 +40,16 @@ pub const LEAST_COPIES: usize = 2;
 /// The uploads, downloads and copies that one gateway serves at the same time, if it has the memory. Each needs up to 4 MiB.
 pub const TRANSFERS: usize = 256;
 
-/// How many transfers a node runs at the same time, if it has `memory` bytes: one for each 8 MiB, so that they need about half of it.
-/// The result is between 8 and [`TRANSFERS`]. If the memory is not known, it is [`TRANSFERS`].
+/// A node runs one transfer for each so many bytes of its memory. Then they need about half of it.
+const MEMORY_PER_TRANSFER: u64 = 8 << 20;
+
+/// Even the smallest node runs so many transfers.
+const TRANSFERS_MIN: usize = 8;
+
+/// How many transfers a node runs at the same time, if it has `memory` bytes. If the memory is not known, it is [`TRANSFERS`].
 pub fn transfers_for(memory: Option<u64>) -> usize {
-    memory.map_or(TRANSFERS, |bytes| {
-        (bytes >> 23).clamp(8, TRANSFERS as u64) as usize
-    })
+    let fitting = memory.unwrap_or(u64::MAX) / MEMORY_PER_TRANSFER;
+    (fitting as usize).clamp(TRANSFERS_MIN, TRANSFERS)
 }
 
 /// The tickets that one entry opens. Their ids begin at a multiple of this.
@@ -149,4 +153,15 @@ pub(crate) fn check_most(what: &str, count: u64, most: u64) -> IndexResult<()> {
         return Ok(());
     }
     refuse!(TooLarge, "{what}: {count}, and at most {most} are allowed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_node_runs_fewer_transfers() {
+        let memory = [Some(0), Some(512 << 20), Some(64 << 30), None];
+        assert_eq!(memory.map(transfers_for), [8, 64, 256, 256]);
+    }
 }
