@@ -87,8 +87,8 @@ pub struct Disk {
     folder: PathBuf,
     /// Who this store is.
     pub id: u64,
-    /// The cluster to whose log the parts belong, as the mark names it; empty: none yet.
-    pub cluster: Vec<u8>,
+    /// The cluster to whose log the parts belong, as the mark has named it at the start; empty: none yet.
+    cluster: Vec<u8>,
     /// A sync has failed at this start, or the last process has ended because of one. So parts from before may be only in memory.
     pub has_sync_failed: bool,
     /// Says whether the disk hangs.

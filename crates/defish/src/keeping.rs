@@ -31,14 +31,14 @@ const OPEN_RETRY_PAUSE: Duration = Duration::from_millis(200);
 impl Node {
     /// Runs the background repair of this node's *store* (its folder of *parts*, the pieces of files): it makes missing copies,
     /// verifies old ones, and deletes garbage. The [`Keeper`] makes the decisions without any I/O. This loop performs each task that
-    /// the keeper returns, and passes the result back. `started` is the index's answer to the registration of this store; `pace` has
-    /// the intervals.
+    /// the keeper returns, and passes the result back. `started` is the index's answer to the registration of this store, `marked` the
+    /// cluster in its mark, and `pace` has the intervals.
     ///
     /// # Errors
     /// The index refuses this store's reports, or the disk fails. The process must restart then. It never returns `Ok`.
-    pub async fn run_keeper(&self, started: Started, pace: Pace) -> Result<()> {
+    pub async fn run_keeper(&self, started: Started, marked: &[u8], pace: Pace) -> Result<()> {
         let (begun, disk) = (Instant::now(), &self.disk);
-        let mut keeper = Keeper::new(disk.id, &started, &disk.cluster, pace);
+        let mut keeper = Keeper::new(disk.id, &started, marked, pace);
         let (mut done, mut reachable) = (Done::Nothing, Vec::new());
         loop {
             done = match keeper.next(begun.elapsed(), done) {
@@ -66,8 +66,8 @@ impl Node {
                     let cluster = started.index.cluster.clone();
                     disk.run(move |it| it.enter_cluster(&cluster)).await?;
                     tracing::warn!(
-                        "this disk was of another cluster. Any parts that the log does not know are in files/aside: `defish rescue` \
-                         writes them out, and they come back if a snapshot is restored that knows them"
+                        "this disk was of another cluster, or newer than the log. Any parts that the log does not know are in \
+                         files/aside: `defish rescue` writes them out, and they come back if a snapshot is restored that knows them"
                     );
                     Done::Nothing
                 }

@@ -184,8 +184,8 @@ async fn serve_files(
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     // The mark comes first. Otherwise another cluster could take the parts that come back for its own garbage, and delete them.
-    let marking = disk.run(move |it| Ok(it.start_in_cluster(&cluster)));
-    marking.await??;
+    let marking = disk.run(move |it| Ok(it.start_in_cluster(&cluster, started.start)));
+    let marked = marking.await??;
     bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);
     // `start` is the incarnation number of this process. The index issues idempotency keys only to the latest incarnation.
@@ -211,7 +211,7 @@ async fn serve_files(
         ended = watch_address(&config, own_raft, ip) => ended,
         ended = watch_folder(&node.disk) => ended,
         never = node.watch_stores() => match never {},
-        ended = node.run_keeper(started, pace) => ended,
+        ended = node.run_keeper(started, &marked, pace) => ended,
     }
 }
 

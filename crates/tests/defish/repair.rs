@@ -369,6 +369,32 @@ fn restored_after_an_empty_cluster(meanwhile: fn(&Files, &Path)) -> Files {
     files
 }
 
+/// A virtual machine is set back to an image, and the folder `files` is on another disk.
+#[test]
+fn files_that_are_newer_than_the_log_lie_aside() {
+    let mut files = Files::started(1);
+    let [here, out] = ["here", "out"].map(|it| files.file(it));
+    let (data, image) = (files.cluster.data(1), files.cluster.folder().join("image"));
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/old.jpg"]);
+    files.cluster.kill(1);
+    tests::copy(&data, &image);
+    files.cluster.start(1);
+    files.await_stores(1, 1);
+    files.says(1, &["put", &here, "photos/new.jpg"]);
+    files.cluster.kill(1);
+    for folder in ["raft", "member", "state-machine"] {
+        std::fs::remove_dir_all(data.join(folder)).unwrap();
+        tests::copy(&image.join(folder), &data.join(folder));
+    }
+    files.cluster.start(1);
+    await_part_aside(&files);
+    files.says(1, &["put", &here, "photos/later.jpg"]);
+    files.says(1, &["get", "photos/old.jpg", &here]);
+    files.says(1, &["rescue", data.to_str().unwrap(), &out]);
+    assert_eq!(std::fs::read(out + "/photos/new.jpg").unwrap(), [7; 5000]);
+}
+
 fn await_part_aside(files: &Files) -> std::path::PathBuf {
     let aside = files.cluster.data(1).join("files/aside");
     let first = |_: &_| std::fs::read_dir(&aside).ok()?.next();

@@ -20,19 +20,30 @@ impl Disk {
     /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
     /// it would take the parts of `cluster` for garbage.
     ///
+    /// `start` is the number of this start. The log gives such numbers and the ids of parts from one counter. So if the disk has a part with
+    /// a later id, somebody has set the log back, and the disk counts as that of another cluster. Returns the cluster that the mark names now.
+    ///
     /// # Errors
     /// Those of [`Disk::enter_cluster`].
-    pub fn start_in_cluster(&self, cluster: &[u8]) -> anyhow::Result<()> {
-        let written = match &*self.cluster {
-            [] => self.enter_cluster(cluster),
-            own if own == cluster => Ok(()),
-            _ => self.enter_cluster(MIXED),
+    pub fn start_in_cluster(&self, cluster: &[u8], start: u64) -> anyhow::Result<Vec<u8>> {
+        let marked = match &*self.cluster {
+            [] => cluster,
+            own if own != cluster => MIXED,
+            _ if self.list(start..=u64::MAX, 1).is_empty() => return Ok(cluster.to_vec()),
+            _ => {
+                tracing::error!(
+                    "this disk has newer files than the log: were the nodes set back to older copies? These files move to files/aside: \
+                     see \"After a restore\" in crates/defish/BACKUP.md"
+                );
+                MIXED
+            }
         };
         let folder = self.folder.display();
-        written.with_context(|| format!(
+        self.enter_cluster(marked).with_context(|| format!(
             "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
              make the disk writable, or free some room"
-        ))
+        ))?;
+        Ok(marked.to_vec())
     }
 
     /// From now on the parts belong to this cluster. That counts from the next start on.
@@ -144,14 +155,16 @@ mod tests {
         // Returns the cluster that the mark has named before.
         let start_in = |cluster: &[u8]| {
             let disk = Disk::open(folder.path()).unwrap();
-            disk.start_in_cluster(cluster).unwrap();
+            disk.start_in_cluster(cluster, 1).unwrap();
             disk.cluster
         };
         let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
         assert_eq!(marks, [b"", &b"old"[..], b"old", MIXED, MIXED]);
         // Also root cannot write a folder as if it were a file.
         fs::create_dir(folder.path().join("incoming/mark")).unwrap();
-        let refused = Disk::open(folder.path()).unwrap().start_in_cluster(b"new");
+        let refused = Disk::open(folder.path())
+            .unwrap()
+            .start_in_cluster(b"new", 1);
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("make the disk writable"), "{refused}");
     }
