@@ -270,13 +270,11 @@ impl Driver {
             // Which of the introducers is this node itself may have changed, too.
             self.use_introducers();
         }
-        // Two status messages, each empty if all is well: a node that cannot be reached, and the nodes that do not answer the JOIN.
-        let trouble = self
-            .own_address
-            .trouble(ip, live_members)
-            .unwrap_or_default();
+        // Two status messages, each empty if all is well: what cuts this node off from others, and the nodes that do not answer the JOIN.
+        let trouble = self.own_address.trouble(ip, live_members);
+        let trouble = trouble.or_else(|| self.log.collision_alarm());
         let waits_for = self.join_status();
-        self.report(waits_for, trouble);
+        self.report(waits_for, trouble.unwrap_or_default());
     }
 
     /// A status message for operators, if this node has tried to join for [`JOIN_REPORT_DELAY`] and nobody has answered. It lists

@@ -12,6 +12,13 @@ use tracing::{debug, error, info, warn};
 const MAX_REFUSAL_LINES: u32 = 20;
 const REFUSAL_WINDOW: Duration = Duration::from_secs(10);
 
+/// The alarm about a second process under this node's id ends so long after the last line about it. While both run, a line comes in
+/// about each [`REFUSAL_WINDOW`].
+const COLLISION_ALARM: Duration = Duration::from_secs(30);
+
+const STOP_THE_CLONE: &str =
+    "Stop the clone, and move its data directory elsewhere. Keep that of the original";
+
 /// How many requests to join, and answers to them, are remembered: see [`EventLog::is_repeated_join`].
 const MAX_JOINS_REMEMBERED: usize = 4096;
 
@@ -19,8 +26,8 @@ const MAX_JOINS_REMEMBERED: usize = 4096;
 pub(crate) struct EventLog {
     window_began: Instant,
     refusals: u32,
-    /// When the last line about a second process under this node's id was written, if that is not over.
-    collided_at: Option<Instant>,
+    /// When the last line about a second process under this node's id was written, and its address, if that is not over.
+    collision: Option<(Instant, SocketAddr)>,
     /// The senders of the requests to join that were logged, and (without an incarnation) of the answers.
     joins: BTreeSet<(NodeId, Option<Incarnation>, SocketAddr)>,
 }
@@ -36,7 +43,7 @@ impl EventLog {
         Self {
             window_began: Instant::now(),
             refusals: 0,
-            collided_at: None,
+            collision: None,
             joins: BTreeSet::new(),
         }
     }
@@ -144,7 +151,7 @@ impl EventLog {
             } => self.write_collision(*node_id, *other, *superseded),
             Event::CollisionOver => {
                 // Reset the rate limit of `write_collision`, so that a new collision is logged at once.
-                self.collided_at = None;
+                self.collision = None;
                 warn!("[MEMBER] [COLLISION] over: this node speaks again");
             }
             Event::Paused { late_ms } => warn!(
@@ -168,19 +175,30 @@ impl EventLog {
     /// Logs that a second process runs under this node's id, at the address `other`. `superseded`: that one started
     /// later. Each of its packets is an event, so only one line is written per [`REFUSAL_WINDOW`].
     fn write_collision(&mut self, node_id: NodeId, other: SocketAddr, superseded: bool) {
-        let is_recent = |at: Instant| at.elapsed() < REFUSAL_WINDOW;
-        if self.collided_at.is_some_and(is_recent) {
+        let is_recent = |(at, _): (Instant, _)| at.elapsed() < REFUSAL_WINDOW;
+        if self.collision.is_some_and(is_recent) {
             return;
         }
-        self.collided_at = Some(Instant::now());
+        self.collision = Some((Instant::now(), other));
         let which = match superseded {
             true => "a later boot epoch; this one is silent until that one is gone",
             false => "an earlier boot epoch; it is told to be silent",
         };
         error!(
             "[MEMBER] [COLLISION] another process runs under this node's id {node_id} at {other}, \
-             with {which}. Both log this line. Stop the clone, and move its data directory elsewhere. Keep that of the original"
+             with {which}. Both log this line. {STOP_THE_CLONE}"
         );
+    }
+
+    /// The alarm for `status` while a second process runs under this node's id.
+    pub(crate) fn collision_alarm(&self) -> Option<String> {
+        let (at, other) = self.collision?;
+        (at.elapsed() < COLLISION_ALARM).then(|| {
+            format!(
+                "another node with the id of this one runs at {}. {STOP_THE_CLONE}",
+                other.ip()
+            )
+        })
     }
 
     /// Logs why the gossip protocol has refused a packet, or a member's record in a packet. The caller limits the rate of these

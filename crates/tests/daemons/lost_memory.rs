@@ -219,6 +219,18 @@ fn a_disk_that_was_put_back_is_found_out_by_its_own_receipt() {
 }
 
 #[test]
+fn status_names_a_clone() {
+    let mut cluster = written(3);
+    let clone = cluster.add();
+    copy(&cluster.data(2).join("."), &cluster.data(clone));
+    cluster.start(clone);
+    let alarm = format!("with the id of this one runs at {}", cluster.node(clone).ip);
+    cluster.eventually("an alarm", SOON, |cluster| {
+        String::from_utf8_lossy(&cluster.raft_client(&["status"]).stdout).find(&alarm)
+    });
+}
+
+#[test]
 fn a_disk_from_before_the_node_joined_gets_a_new_id() {
     let mut cluster = Cluster::new(3);
     cluster.set("LEEKY_DEAD_SERVER_TIMEOUT", "2000");

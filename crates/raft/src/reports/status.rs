@@ -157,7 +157,7 @@ fn alarms(shared: &DaemonState, configuration: &Configuration, view: &MemberView
     if !view.waits_for.is_empty() && (shared.cluster_id().is_none() || !alone) {
         alarms.push(view.waits_for.clone());
     }
-    // `trouble` says that a setting or a missing route cuts this node off from other nodes.
+    // `trouble` says that a setting, a missing route or a clone cuts this node off from other nodes.
     if !view.trouble.is_empty() {
         alarms.push(view.trouble.clone());
     }
