@@ -21,7 +21,7 @@ use crate::service::{Service, guarded};
 type ChunkOrError = Result<proto::SnapshotChunk, Status>;
 
 impl Service {
-    /// Answers the Raft daemon's request for a snapshot: starts a thread that writes the state into the returned stream. Only one
+    /// Answers the Raft daemon's request for a snapshot: starts a task that writes the state into the returned stream. Only one
     /// snapshot is sent at a time. If it fails later, the error is the last item of the stream. `epoch` is the number of the daemon's
     /// connection, and must be the latest.
     pub(crate) async fn send_snapshot(
@@ -51,11 +51,10 @@ impl Service {
             return Err(Refusal::HungUp.into());
         };
         let service = self.clone();
-        spawn_blocking(move || {
-            // Released when this thread ends.
+        wire::task::spawn(async move {
+            // Released when this task ends.
             let _sending = sending;
-            // `export` holds the engine's lock only until the machine has opened a fixed view of its state.
-            match service.export(engine, call.epoch, &sender) {
+            match service.send_all(engine, call.epoch, &sender).await {
                 Ok(index) => info!("[STATEMACHINE] [SNAPSHOT] as of entry {index} was sent"),
                 Err(status) => {
                     warn!("[STATEMACHINE] [SNAPSHOT-X] {}", status.message());
@@ -66,8 +65,28 @@ impl Service {
         Ok(ReceiverStream::new(receiver))
     }
 
-    /// Writes a snapshot of the state to `sender` in chunks, and returns its log index. Blocks this thread. `epoch` is the number of
-    /// the Raft daemon's connection; the transfer ends if there is a newer one.
+    /// Writes a snapshot of the state to `sender` in chunks, and returns its log index. `epoch` is the number of the Raft daemon's
+    /// connection; the transfer ends if there is a newer one.
+    async fn send_all(
+        &self,
+        engine: OwnedMutexGuard<Engine>,
+        epoch: u64,
+        sender: &mpsc::Sender<ChunkOrError>,
+    ) -> Result<u64, Status> {
+        let (service, chunks) = (self.clone(), sender.clone());
+        let exported = spawn_blocking(move || service.export(engine, epoch, &chunks)).await;
+        let last = exported.map_err(|error| Refusal::SnapshotFailed(error.to_string()))??;
+        // After the last chunk the daemon may compact its log. So sync the state first: an older state after a crash would need this
+        // snapshot installed. A full disk is ignored, because the snapshot is valid anyway. The thread of `export` must not wait for
+        // this: the sync needs a thread, too, and the system may allow no further one.
+        let _no_room = self.sync().await;
+        self.check_not_failed()?;
+        let index = last.index;
+        self.send_chunk(epoch, sender, last).await?;
+        Ok(index)
+    }
+
+    /// Sends all chunks but the last one, which it returns. Blocks this thread.
     ///
     /// The lock `engine` stops new log entries from being applied. It is released after the first chunk: by then the machine has
     /// opened a view of its state that does not change.
@@ -76,16 +95,14 @@ impl Service {
         engine: OwnedMutexGuard<Engine>,
         epoch: u64,
         sender: &mpsc::Sender<ChunkOrError>,
-    ) -> Result<u64, Status> {
+    ) -> Result<Chunk, Status> {
         // In a `Cell`, so that `send`, which is an `Fn`, can drop the lock.
         let (runtime, engine) = (Handle::current(), Cell::new(Some(engine)));
+        let last = Cell::new(None);
         let send = |chunk: Chunk| {
             if chunk.last {
-                // After the last chunk the daemon may compact its log. So sync the state first: an older state after a crash would
-                // need this snapshot installed. A full disk is ignored, because the snapshot is valid anyway. Any other failure
-                // is reported by `check_not_failed`.
-                let _no_room = runtime.block_on(self.sync());
-                self.check_not_failed()?;
+                last.set(Some(chunk));
+                return Ok(());
             }
             let sent = runtime.block_on(self.send_chunk(epoch, sender, chunk));
             // Releases the engine's lock after the first chunk. Later there is nothing to take.
@@ -94,7 +111,10 @@ impl Service {
         };
         // A panic becomes a storage error (`guarded`), and a storage error marks the machine as failed (`status`). If the lock is
         // still held, that happens before it is released, so no batch runs in between.
-        guarded(|| engine::export(&*self.shared.machine, &send)).map_err(|why| self.status(why))
+        guarded(|| engine::export(&*self.shared.machine, &send)).map_err(|why| self.status(why))?;
+        Ok(last
+            .take()
+            .expect("an export that succeeds has a last chunk"))
     }
 
     /// Sends one chunk of a snapshot to the Raft daemon. Gives up if the daemon does not read within `chunk_wait`, if it has closed

@@ -570,3 +570,20 @@ async fn a_last_sync_that_is_refused_is_no_silent_success() {
         "{sentence}"
     );
 }
+
+/// A limit such as `TasksMax` may leave a process with one thread for all that blocks.
+#[test]
+fn a_snapshot_needs_only_one_thread() {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime
+        .max_blocking_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
+    let chunks = runtime.block_on(async {
+        let (_served, mut client) = in_epoch(1, Ledger::default()).await;
+        apply(&mut client, 1, 1, &["5"]).await;
+        whole(&mut client, 1, LEDGER_FORMAT).await
+    });
+    assert!(chunks.last().unwrap().last);
+}
