@@ -19,6 +19,7 @@ unset CDPATH # it makes cd print the folder
 
 readonly START_AGAIN=75
 readonly TAKEN_OUT=76
+readonly CANNOT_FORK=254
 # How long raft may take to hand over or leave. docker-compose.yml's stop_grace_period must be longer.
 readonly RAFT_GRACE_S=25
 readonly OTHERS_GRACE_S=3
@@ -144,7 +145,9 @@ await_child() {
     fi
     gone=' '
     for pid in $member $state_machine $raft $back_off $deadline $speaker; do kill -0 "$pid" || gone+="$pid "; done
-    running=" $(jobs -rp | tr '\n' ' ')"
+    # No pipe here: at a limit of processes it could fail without a word, and then all children would seem to have ended.
+    running=$(jobs -rp)
+    running=" ${running//$'\n'/ } "
     for pid in $member $state_machine $raft $back_off $deadline $speaker; do
       case $running in
       *" $pid "*)
@@ -205,6 +208,15 @@ on_termination() {
   fi
 }
 trap on_termination TERM INT HUP
+
+# Bash ends by itself, with the code CANNOT_FORK, if the system has allowed it no further process for about 15 s.
+# shellcheck disable=SC2317 # called by the trap
+on_exit() {
+  if [ $? != $CANNOT_FORK ] || [ -z "$raft$member$state_machine" ]; then return; fi
+  for pid in $raft $state_machine $member; do send TERM "$pid"; done
+  echo "WARN init: the node ends, because it may start no further process. Raise the limit (TasksMax, --pids-limit, ulimit -u)" >&9
+}
+trap on_exit EXIT
 
 # Runs until raft or member has ended; sets `first_code` to its exit code. The state machine is kept alive meanwhile.
 supervise() {
