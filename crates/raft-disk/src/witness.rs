@@ -209,11 +209,18 @@ fn sentence(folder: &str, missing: &Missing) -> String {
     match missing {
         Missing::Folder => format!("the folder {folder} is missing or empty"),
         Missing::Log => format!("the log in the folder {folder} is missing"),
-        Missing::End { held, promised } => format!(
-            "the folder {folder} is an older copy, or its log has lost its end: it ends with entry {} in term \
-             {}, and this node has come to entry {} in term {}",
-            held.1, held.0, promised.index, promised.term
-        ),
+        Missing::End { held, promised } => {
+            let reached = match *promised {
+                // The witness does not say how long the log was.
+                Promised { term, index: 0 } => format!("has heard of term {term}"),
+                Promised { term, index } => format!("has come to entry {index} in term {term}"),
+            };
+            format!(
+                "the folder {folder} is an older copy, or its log has lost its end: it ends with entry {} in term {}, and this node \
+                 {reached}",
+                held.1, held.0
+            )
+        }
         Missing::Starts { held, told } => format!(
             "the folder {folder} is an older copy: it says that this node has started {held} times, and others know of \
              {told} times"

@@ -516,7 +516,8 @@ impl Commits {
             Some(_) if test_injects_bug!(OtherHistoryTaken) => Stage::Ready(epoch),
             Some(log_term) => Stage::Over(Over::Unusable(format!(
                 "it has applied entry {index} of term {term}, and this node's log has term {log_term} there: its \
-                 state is of another history. Start it with {EMPTY_STATE}"
+                 state is of another history. If other nodes were set back to older copies, it may have the only copy of the newest \
+                 writes: keep its folder. Start it with {EMPTY_STATE}"
             ))),
             None => Stage::Over(Over::Unreachable(format!(
                 "entry {index} cannot be read to compare"
