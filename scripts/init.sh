@@ -19,7 +19,6 @@ unset CDPATH # it makes cd print the folder
 
 readonly START_AGAIN=75
 readonly TAKEN_OUT=76
-readonly CANNOT_FORK=254
 # How long raft may take to hand over or leave. docker-compose.yml's stop_grace_period must be longer.
 readonly RAFT_GRACE_S=25
 readonly OTHERS_GRACE_S=3
@@ -209,12 +208,17 @@ on_termination() {
 }
 trap on_termination TERM INT HUP
 
-# Bash ends by itself, with the code CANNOT_FORK, if the system has allowed it no further process for about 15 s.
+# Bash ends by itself if the system has allowed it no further process for some seconds. The daemons must not go on without it.
 # shellcheck disable=SC2317 # called by the trap
 on_exit() {
-  if [ $? != $CANNOT_FORK ] || [ -z "$raft$member$state_machine" ]; then return; fi
-  for pid in $raft $state_machine $member; do send TERM "$pid"; done
-  echo "WARN init: the node ends, because it may start no further process. Raise the limit (TasksMax, --pids-limit, ulimit -u)" >&9
+  # No `if`: after that failure, bash 5.2 gets the exit code of the next command wrong.
+  case $raft$state_machine$member in
+  ?*)
+    # shellcheck disable=SC2086 # some may be empty
+    kill -s TERM $raft $state_machine $member
+    echo "WARN init: the node ends, probably because it may start no further process. Check the limit (TasksMax, --pids-limit, ulimit -u)" >&9
+    ;;
+  esac
 }
 trap on_exit EXIT
 
