@@ -276,6 +276,11 @@ impl Disk {
         (read == length).then(|| bytes.into())
     }
 
+    /// Whether the part is on the list of this store. This does not ask the disk.
+    pub fn has(&self, id: u64) -> bool {
+        locked(&self.ids).contains_key(&id)
+    }
+
     /// The parts with these ids, in order and at most so many. For each: how long ago it was written, or last found good.
     pub fn list(&self, ids: RangeInclusive<u64>, most: usize) -> Vec<OnDisk> {
         let copied = |(id, date): (&u64, &Option<SystemTime>)| (*id, *date);
@@ -368,7 +373,7 @@ impl Disk {
         let noted = self.set_date(id, SystemTime::UNIX_EPOCH);
         locked(&self.marking).remove(&id);
         // Also if its file is gone: a walk notices that without a date.
-        let is_here = locked(&self.ids).contains_key(&id);
+        let is_here = self.has(id);
         self.has_new_damage.fetch_or(is_here, Relaxed);
         noted
     }

@@ -20,8 +20,9 @@ impl Disk {
     /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
     /// it would take the parts of `cluster` for garbage.
     ///
-    /// `start` is the number of this start. The log gives such numbers and the ids of parts from one counter. So if the disk has a part with
-    /// a later id, somebody has set the log back, and the disk counts as that of another cluster. Returns the cluster that the mark names now.
+    /// `start` is the number of this start. The log gives such numbers and the ids of parts from one counter. So if the disk has a part
+    /// with a later id, somebody has set the log back, and the disk counts as that of another cluster. Returns the cluster that the
+    /// mark names now.
     ///
     /// # Errors
     /// Those of [`Disk::enter_cluster`].
