@@ -286,8 +286,8 @@ impl Client {
         let one_runs = failures.values().any(has_refused);
         match no_node_answered(failures, unresolved, &self.options.endpoints) {
             ClientError::NoNodeAnswered { tried } if one_runs => ClientError::NoRecovery(format!(
-                "no endpoint has a log to begin with: {tried}. Nothing was changed. Name another node, or stop one and use --data: see \
-                 \"When most machines are gone for good\" in scripts/README.md"
+                "no endpoint has a log to begin with: {tried}. Nothing was changed. \"When most machines are gone for good\" in \
+                 scripts/README.md says how to choose a node, and when to use --data"
             )),
             other => other,
         }
