@@ -276,7 +276,7 @@ impl Client {
         Ok(survivors)
     }
 
-    /// The error when no endpoint has told of its log. A node that runs without a usable log refuses, and says why.
+    /// The error when no endpoint has reported a log. If a node has refused, it runs, so "no node answered" would be false.
     fn without_source(
         &self,
         failures: BTreeMap<SocketAddr, CallFailure>,

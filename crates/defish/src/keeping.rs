@@ -155,7 +155,7 @@ impl Node {
                 self.prepare_check(id, &part, reachable).await
                     && self.check(id, part, reachable, is_slow).await
             }
-            // The job `Aside` has moved it away, so the disk is not to blame.
+            // An earlier job has moved the part to `aside`. A check would blame the disk for the missing file.
             Job::CheckArrived(id, _) if !self.disk.has(id) => false,
             // A new copy is synced when it arrives. After a restore, this job also checks old copies, which `Disk::open` has synced. If
             // a sync has failed at or before the start, an old copy needs a sync of its own.

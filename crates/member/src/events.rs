@@ -12,8 +12,8 @@ use tracing::{debug, error, info, warn};
 const MAX_REFUSAL_LINES: u32 = 20;
 const REFUSAL_WINDOW: Duration = Duration::from_secs(10);
 
-/// The alarm about a second process under this node's id ends so long after the last line about it. While both run, a line comes in
-/// about each [`REFUSAL_WINDOW`].
+/// How long the alarm about a clone of this node lasts after the last log line about it. While the clone runs, this node writes such a
+/// line about once per [`REFUSAL_WINDOW`], so the alarm stays.
 const COLLISION_ALARM: Duration = Duration::from_secs(30);
 
 const STOP_THE_CLONE: &str =
@@ -26,7 +26,7 @@ const MAX_JOINS_REMEMBERED: usize = 4096;
 pub(crate) struct EventLog {
     window_began: Instant,
     refusals: u32,
-    /// When the last line about a second process under this node's id was written, and its address, if that is not over.
+    /// When this node has last logged that a clone runs under its id, and the address of the clone.
     collision: Option<(Instant, SocketAddr)>,
     /// The senders of the requests to join that were logged, and (without an incarnation) of the answers.
     joins: BTreeSet<(NodeId, Option<Incarnation>, SocketAddr)>,

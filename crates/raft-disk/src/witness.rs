@@ -211,7 +211,7 @@ fn sentence(folder: &str, missing: &Missing) -> String {
         Missing::Log => format!("the log in the folder {folder} is missing"),
         Missing::End { held, promised } => {
             let reached = match *promised {
-                // The witness does not say how long the log was.
+                // The node had no entry of this term. "Entry 0" would hide that it may have had many earlier ones.
                 Promised { term, index: 0 } => format!("has heard of term {term}"),
                 Promised { term, index } => format!("has come to entry {index} in term {term}"),
             };

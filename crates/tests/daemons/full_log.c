@@ -1,4 +1,4 @@
-// For LD_PRELOAD: while the file that FULL_WHILE names exists, no file can be written in place. So it is on a full disk with btrfs or ZFS.
+// For LD_PRELOAD: while the file that FULL_WHILE names exists, even overwriting a file fails, as on a full disk with btrfs or ZFS.
 
 #include <errno.h>
 #include <stdlib.h>

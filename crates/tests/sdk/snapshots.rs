@@ -571,7 +571,7 @@ async fn a_last_sync_that_is_refused_is_no_silent_success() {
     );
 }
 
-/// A limit such as `TasksMax` may leave a process with one thread for all that blocks.
+/// A limit such as `TasksMax` may leave a process with only one thread for blocking work.
 #[test]
 fn a_snapshot_needs_only_one_thread() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
