@@ -224,9 +224,13 @@ fn status_names_a_clone() {
     let clone = cluster.add();
     copy(&cluster.data(2).join("."), &cluster.data(clone));
     cluster.start(clone);
-    let alarm = format!("with the id of this one runs at {}", cluster.node(clone).ip);
+    // The `raft` of the original may end when it hears of the later start, and nobody starts it again here. So the clone is asked.
+    let alarm = format!("with the id of this one runs at {}", cluster.node(2).ip);
     cluster.eventually("an alarm", SOON, |cluster| {
-        String::from_utf8_lossy(&cluster.raft_client(&["status"]).stdout).find(&alarm)
+        cluster.status(clone)?.alarms.concat().find(&alarm)
+    });
+    cluster.eventually("status shows it", SOON, |cluster| {
+        String::from_utf8_lossy(&cluster.raft_client(&["status"]).stdout).find("Stop the clone")
     });
 }
 

@@ -380,8 +380,14 @@ fn clients_hear_that_full_disks_keep_the_nodes_from_voting() {
     let leader = cluster.wait_for_leader(&[1, 2, 3], None, SOON);
     std::fs::write(&full, "").unwrap();
     cluster.kill(leader);
+    // Only a node that has tried to write its vote knows that its disk is full. That may be just one.
+    let stuck = cluster.eventually("a vote waits for room", SOON, |cluster| {
+        let waits = |it: &usize| cluster.status(*it).is_some_and(|it| it.log_waits_for_room);
+        cluster.numbers().find(waits)
+    });
+    let stuck = cluster.address(stuck).to_string();
     cluster.eventually("a write hears the reason", SOON, |cluster| {
-        let put = cluster.raft_client(&["--timeout", "2s", "PUT", "a", "b"]);
+        let put = cluster.raft_client(&["--endpoints", &stuck, "--timeout", "2s", "PUT", "a", "b"]);
         sentence(&put).find("cannot vote, because the disk is full")
     });
     cluster.eventually("status names it", SOON, |cluster| {
