@@ -14,6 +14,10 @@
 #   BIN_DIR        folder of the three programs; by default this script's own, or /usr/local/bin
 #   NODE_PID_DIR   if set, a file init, member, state-machine, raft in it for each process that runs:
 #                  its pid, and its start time in clock ticks since boot, which tells it from a later owner of the pid
+#
+# Where a signal can come, this script uses backquotes, not a dollar sign with parentheses. Bash 5.2 parses those again each time,
+# and cannot run a trap meanwhile: it loses the signal, or leaves the loop that it is in.
+# shellcheck disable=SC2006
 set -u
 unset CDPATH # it makes cd print the folder
 
@@ -79,14 +83,14 @@ speak() {
 record() { # NAME PID
   local stat
   if [ -z "${NODE_PID_DIR:-}" ]; then return; fi
-  if stat=$(cat "/proc/$2/stat" 2>/dev/null); then
+  if read -r stat <"/proc/$2/stat"; then
     # The second field is the program's name in parentheses and may hold spaces; the start time is the 22nd.
     stat=${stat##*) }
     # shellcheck disable=SC2086
     set -- "$1" "$2" $stat
     echo "$2 ${22}" >"$NODE_PID_DIR/$1"
   else
-    echo "$2 $(ps -o lstart= -p "$2" | tr -s ' ' _)" >"$NODE_PID_DIR/$1"
+    echo "$2 `ps -o lstart= -p "$2" | tr -s ' ' _`" >"$NODE_PID_DIR/$1"
   fi
 }
 
@@ -100,10 +104,14 @@ end_timer() { # PID
   if [ -n "$1" ] && kill -s KILL "$1" 2>/dev/null; then wait "$1" 2>/dev/null; fi
 }
 
-seconds() { printf '%d.%03d' $(($1 / 1000)) $(($1 % 1000)); } # of milliseconds
-
-doubled() { # MILLISECONDS
-  if [ $(($1 * 2)) -lt $BACK_OFF_MAX_MS ]; then echo $(($1 * 2)); else echo $BACK_OFF_MAX_MS; fi
+# Starts the timer `back_off` for as many milliseconds as the variable says, and doubles the variable.
+begin_back_off() { # VARIABLE TEXT
+  local ms=${!1} seconds
+  printf -v seconds '%d.%03d' $((ms / 1000)) $((ms % 1000))
+  say "$2 in $seconds s"
+  sleep "$seconds" &
+  back_off=$!
+  printf -v "$1" %d $((ms * 2 < BACK_OFF_MAX_MS ? ms * 2 : BACK_OFF_MAX_MS))
 }
 
 start_state_machine() {
@@ -145,7 +153,7 @@ await_child() {
     gone=' '
     for pid in $member $state_machine $raft $back_off $deadline $speaker; do kill -0 "$pid" || gone+="$pid "; done
     # No pipe here: at a limit of processes it could fail without a word, and then all children would seem to have ended.
-    running=$(jobs -rp)
+    running=`jobs -rp`
     running=" ${running//$'\n'/ } "
     for pid in $member $state_machine $raft $back_off $deadline $speaker; do
       case $running in
@@ -211,9 +219,10 @@ trap on_termination TERM INT HUP
 # Bash ends by itself if the system has allowed it no further process for some seconds. The daemons must not go on without it.
 # shellcheck disable=SC2317 # called by the trap
 on_exit() {
-  # No `if`: after that failure, bash 5.2 gets the exit code of the next command wrong.
-  case $raft$state_machine$member in
-  ?*)
+  # No `if`: after that failure, bash 5.2 gets the exit code of the next command wrong. A child that gets a signal just after its
+  # start runs this trap, too, and must do nothing.
+  case ${BASHPID:-$$}:$raft$state_machine$member in
+  "$$":?*)
     # shellcheck disable=SC2086 # some may be empty
     kill -s TERM $raft $state_machine $member
     echo "WARN init: the node ends, probably because it may start no further process. Check the limit (TasksMax, --pids-limit, ulimit -u)" >&9
@@ -248,10 +257,7 @@ supervise() {
       ;;
     state-machine)
       if [ $((SECONDS - state_machine_started_at)) -ge $STEADY_S ]; then state_machine_back_off_ms=$BACK_OFF_MIN_MS; fi
-      say "state-machine starts again in $(seconds "$state_machine_back_off_ms") s"
-      sleep "$(seconds "$state_machine_back_off_ms")" &
-      back_off=$!
-      state_machine_back_off_ms=$(doubled "$state_machine_back_off_ms")
+      begin_back_off state_machine_back_off_ms "state-machine starts again"
       ;;
     esac
   done
@@ -346,10 +352,10 @@ while :; do
     ;;
   esac
   if [ $((SECONDS - started_at)) -ge $STEADY_S ]; then restart_back_off_ms=$BACK_OFF_MIN_MS; fi
-  say "raft has said why the whole node must start again: it does so in $(seconds "$restart_back_off_ms") s"
-  sleep "$(seconds "$restart_back_off_ms")" &
-  wait $!
-  restart_back_off_ms=$(doubled "$restart_back_off_ms")
+  begin_back_off restart_back_off_ms "raft has said why the whole node must start again: it does so"
+  wait "$back_off"
+  end_timer "$back_off" # a signal has interrupted the wait
+  back_off=''
   if [ $terminated = yes ]; then
     code=$START_AGAIN
     break
