@@ -93,7 +93,7 @@ pub const KEY_ID_BYTES: u64 = 128;
 /// rewrites the records of many parts: if these could have any size, it would be too large for the storage of every node.
 pub const DIGEST_BYTES: u64 = 256;
 
-/// The ids leap so far ahead when the state was restored from a backup. The lost log cannot have given so many.
+/// The ids leap so far ahead when the state was restored from a backup, or set back. The lost log cannot have given so many.
 pub const LEAP: u64 = 1 << 40;
 
 /// A store takes no copies of others when so many percent of its disk are used.

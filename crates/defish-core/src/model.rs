@@ -62,6 +62,10 @@ messages! {
         held: BTreeMap<u64, u64> = [btree_map = "uint64, uint64", tag = "10"],
         /// How many parts are [`Part::damaged`].
         damaged: u64 = [uint64, tag = "11"],
+        /// The ids from this one on were skipped, because a disk was newer than the log.
+        skipped_from: u64 = [uint64, tag = "12"],
+        /// The first id behind the skipped ones.
+        skipped_to: u64 = [uint64, tag = "13"],
     }
 
     /// A bucket.
@@ -301,6 +305,8 @@ messages! {
         alone: bool = [bool, tag = "3"],
         /// 32 random bytes. Those of the first store become [`Index::secret`].
         secret: Bytes = [bytes = "bytes", tag = "4"],
+        /// The highest id of a part on its disk. 0 if it has none, or if the disk is not of this cluster.
+        newest_part: u64 = [uint64, tag = "5"],
     }
 
     /// What a store says from time to time. `keeper` writes it.
@@ -844,6 +850,29 @@ impl Index {
     /// How many parts there are.
     pub fn parts(&self) -> u64 {
         (self.held.values().sum::<u64>() + self.lacking_holders()) / COPIES as u64
+    }
+}
+
+/// In the mark of a store, in the place of a cluster's id: its parts may be of several clusters.
+pub const MIXED: &[u8] = &[0];
+
+impl Started {
+    /// The cluster that the mark of a store must name before the store takes any part. Until now it names `marked`, which is empty in
+    /// a new store. See [`StoreStarted::newest_part`] for the second argument.
+    ///
+    /// A store of another cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put
+    /// the old logs back, it would take the parts of this cluster for garbage. The same holds for a disk with an id that the log has
+    /// never given: somebody has set the log back.
+    pub fn mark(&self, marked: &[u8], newest_part: u64) -> &[u8] {
+        let skipped = self.index.skipped_from..self.index.skipped_to;
+        // The number of a start comes from the same counter as the ids of parts.
+        let is_newer = newest_part >= self.start || skipped.contains(&newest_part);
+        let is_own =
+            *marked == *self.index.cluster && (!is_newer || test_removes_rule!(NewerAside));
+        match marked.is_empty() || is_own {
+            true => &self.index.cluster,
+            false => MIXED,
+        }
     }
 }
 

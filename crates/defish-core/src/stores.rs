@@ -2,7 +2,7 @@
 
 use state_machine_sdk::StorageError;
 
-use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, check_most};
+use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, TICKETS, check_most};
 use crate::model::{
     DONE, Going, Holder, IndexResult, NO_SUCH_STORE, Part, Reply, Report, Started, Store,
     StoreGoes, StoreStarted, Take,
@@ -30,7 +30,13 @@ const UNLISTED_REPLACED: u32 = 1008;
 
 /// From this version on, the index records [`Store::has_aside`].
 const ASIDE_RECORDED: u32 = 1009;
-const _: () = assert!(ASIDE_RECORDED <= crate::VERSION);
+
+/// From this version on, the ids leap when a disk is newer than the log.
+const NEWER_IDS_SKIPPED: u32 = 1011;
+const _: () = assert!(NEWER_IDS_SKIPPED <= crate::VERSION);
+
+/// A higher id on a disk is the name of a stray file. If the ids leapt behind it, they could run out.
+const ID_ON_DISK_MAX: u64 = 1 << 60;
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -45,6 +51,7 @@ impl Transaction<'_> {
         if self.index.cluster != started.cluster {
             self.enter_cluster(started.cluster);
         }
+        self.skip_ids_on_disk(started.newest_part);
         // The first store supplies the shared secret with which all stores authenticate each other.
         if self.index.secret.is_empty() {
             self.index.secret = started.secret;
@@ -97,6 +104,19 @@ impl Transaction<'_> {
             self.index.first = self.index.next;
         }
         self.index.cluster = cluster;
+    }
+
+    /// If a disk has an id that this log has not given yet, the log was set back. Then the ids leap behind those on all disks. The index
+    /// keeps the skipped range, so that stores which start later notice it, too: see [`Started::mark`].
+    fn skip_ids_on_disk(&mut self, newest_part: u64) {
+        let not_given = self.index.next.max(TICKETS)..ID_ON_DISK_MAX;
+        if not_given.contains(&newest_part)
+            && self.version >= NEWER_IDS_SKIPPED
+            && !test_removes_rule!(NewerIdsSkipped)
+        {
+            self.index.next = newest_part.next_multiple_of(TICKETS) + LEAP;
+            (self.index.skipped_from, self.index.skipped_to) = (not_given.start, self.index.next);
+        }
     }
 
     /// The record of a store, unless it has started again since the start that `by` names.

@@ -170,7 +170,8 @@ async fn serve_files(
             zone: config.zone.clone(),
             ..describe_store(&disk, &member, ip).await?
         },
-        cluster: cluster.clone(),
+        newest_part: disk.newest_part(&cluster),
+        cluster,
         // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,
         // A proposal for the shared secret with which nodes authenticate each other. The index keeps the first that it gets.
@@ -184,7 +185,8 @@ async fn serve_files(
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
     // The mark comes first. Otherwise another cluster could take the parts that come back for its own garbage, and delete them.
-    let marking = disk.run(move |it| Ok(it.start_in_cluster(&cluster, started.start)));
+    let answer = started.clone();
+    let marking = disk.run(move |it| Ok(it.start_in_cluster(&answer)));
     let marked = marking.await??;
     bring_back_known_parts(&disk, &index).await?;
     let (store, start) = (disk.id, started.start);

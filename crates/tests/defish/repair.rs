@@ -390,6 +390,10 @@ fn files_that_are_newer_than_the_log_lie_aside() {
     files.cluster.start(1);
     await_part_aside(&files);
     files.says(1, &["put", &here, "photos/later.jpg"]);
+    let parts = std::fs::read_dir(data.join("files/parts")).unwrap();
+    let newest = parts.map(|it| it.unwrap().file_name()).max().unwrap();
+    let newest = u64::from_str_radix(newest.to_str().unwrap(), 16).unwrap();
+    assert!(newest > defish_core::limits::LEAP, "the ids did not leap");
     files.says(1, &["get", "photos/old.jpg", &here]);
     files.says(1, &["rescue", data.to_str().unwrap(), &out]);
     assert_eq!(std::fs::read(out + "/photos/new.jpg").unwrap(), [7; 5000]);

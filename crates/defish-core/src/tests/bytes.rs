@@ -152,6 +152,7 @@ fn start(id: u64, cluster: &'static str) -> Order {
         cluster: cluster.into(),
         alone: id == 2,
         secret: "secret".into(),
+        newest_part: 0,
     })
 }
 
@@ -198,6 +199,7 @@ fn history() -> Vec<String> {
     forgotten_holders(&mut log);
     parts_aside(&mut log);
     uploads_of_removed_buckets(&mut log);
+    newer_disks(&mut log);
     log.lines
 }
 
@@ -281,6 +283,24 @@ fn parts_aside(log: &mut History) {
     started(log, 9);
     let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, 9));
     assert!(record.unwrap().unwrap().has_aside, "after a restart");
+}
+
+/// A store has an id on its disk that the log has not given. From version 1011 on the ids leap, but not behind a stray file.
+fn newer_disks(log: &mut History) {
+    let newer = crate::index_of(&log.state).next + 1000;
+    for (version, newest_part, has_leapt) in [
+        (1010, newer, false),
+        (1011, u64::MAX, false),
+        (1011, newer, true),
+    ] {
+        log.version = Some(version);
+        let Order::StoreStarted(mut started) = start(11, "restored") else {
+            unreachable!()
+        };
+        started.newest_part = newest_part;
+        log.order(0, Order::StoreStarted(started));
+        assert_eq!(crate::index_of(&log.state).next > newer, has_leapt);
+    }
 }
 
 /// A bucket with an open upload is removed. From version 1010 on, the upload ends with it.

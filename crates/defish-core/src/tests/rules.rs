@@ -45,6 +45,10 @@ pub enum Rule {
     IdsLeap,
     /// After a restore, what the log does not know is deleted.
     StrangersAside,
+    /// A disk that is newer than the log counts as one of this cluster.
+    NewerAside,
+    /// A log that was set back gives the ids again that are on the disks.
+    NewerIdsSkipped,
     /// Stores fill their disks to the end.
     RoomIsLeft,
     /// What cannot be read counts as not there.

@@ -611,6 +611,56 @@ fn what_a_restored_log_does_not_know_lies_aside() {
     });
 }
 
+/// All logs are set back to Monday, and the disks are not. The cluster keeps its id. The third store is still off. Also returns the ids
+/// of the files that the log has lost.
+fn set_back(seed: u64) -> (World, Vec<u64>) {
+    let mut world = World::new(3, seed);
+    world.put("monday", 1);
+    let state = world.state.clone();
+    let mut lost = Vec::new();
+    for tag in 2..10 {
+        world.put("later", tag);
+        lost.push(world.find("later").file.unwrap().id);
+    }
+    world.state = state;
+    (0..3).for_each(|at| world.crash(at));
+    (0..2).for_each(|at| world.start(at));
+    (world, lost)
+}
+
+#[test]
+fn a_log_that_was_set_back_gives_no_id_that_is_on_a_disk() {
+    prove(Rule::NewerIdsSkipped, || {
+        let (mut world, _) = set_back(31);
+        let is_named = matches!(world.put("new", 99), Reply::Named(_));
+        check(is_named, "the new file meets an old one")
+    });
+}
+
+#[test]
+fn a_disk_that_is_newer_than_the_log_keeps_its_files_however_late_it_starts() {
+    for rule in [Rule::NewerAside, Rule::NewerIdsSkipped] {
+        prove(rule, || {
+            let (mut world, lost) = set_back(32);
+            for tag in 20..40 {
+                world.put("new", tag);
+            }
+            world.start(2);
+            world.pass(HOUR, 3);
+            for node in &world.nodes {
+                let is_kept = lost.iter().all(|id| node.disk.aside.contains(id));
+                check(is_kept, "the newer files are deleted")?;
+                check(node.disk.cluster == b"first", "a store does not finish")?;
+            }
+            all_read(&world, "monday", 1)?;
+            all_read(&world, "new", 39)?;
+            // Only once.
+            world.start(2);
+            check(world.nodes[2].disk.cluster == b"first", "it begins again")
+        });
+    }
+}
+
 #[test]
 fn the_files_of_another_cluster_lie_aside() {
     prove(Rule::StrangersAside, || {
@@ -705,7 +755,7 @@ fn a_part_that_vanishes_does_not_keep_a_disk_foreign() {
     world.nodes[0].disk.cluster = b"other".to_vec();
     world.start(0);
     world.pass(MINUTE, 3);
-    assert_eq!(world.nodes[0].disk.cluster, b"other", "the ticket is open");
+    assert_eq!(world.nodes[0].disk.cluster, MIXED, "the ticket is open");
     world.nodes[0].disk.parts.clear();
     world.pass(HOUR, 3);
     assert_eq!(world.nodes[0].disk.cluster, world.cluster);

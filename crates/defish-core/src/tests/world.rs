@@ -142,8 +142,11 @@ impl World {
             free: node.free(),
             ..Store::default()
         };
+        let newest = node.disk.parts.keys().next_back().copied();
+        let newest_part = newest.filter(|_| node.disk.cluster == cluster).unwrap_or(0);
         let started = Order::StoreStarted(StoreStarted {
             store,
+            newest_part,
             cluster: cluster.into(),
             alone: self.alone,
             secret: b"secret".as_slice().into(),
@@ -156,6 +159,7 @@ impl World {
             panic!("a store cannot start");
         };
         let node = &mut self.nodes[at];
+        node.disk.cluster = started.mark(&node.disk.cluster, newest_part).to_vec();
         let pace = Pace::default();
         node.keeper = Some(Keeper::new(
             node.disk.mark,

@@ -6,39 +6,36 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
+use defish_core::model::{MIXED, Started};
 
 use super::Disk;
 use super::aside::{move_aside, sync_names};
 use super::syncing::sync_path;
-use crate::hex;
-
-/// In the mark, in the place of a cluster's id: the parts may be of several clusters. See [`Disk::start_in_cluster`].
-const MIXED: &[u8] = &[0];
+use crate::{hex, locked};
 
 impl Disk {
-    /// Writes the mark before this store takes any part of `cluster`. A new store belongs to that cluster at once. A store of another
-    /// cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put the old logs back,
-    /// it would take the parts of `cluster` for garbage.
-    ///
-    /// `start` is the number of this start. The log gives such numbers and the ids of parts from one counter. So if the disk has a part
-    /// with a later id, somebody has set the log back, and the disk counts as that of another cluster. Returns the cluster that the
-    /// mark names now.
+    /// The highest id of a part on this disk. 0 if there is none, or if the disk is not of this cluster.
+    pub fn newest_part(&self, cluster: &[u8]) -> u64 {
+        let newest = locked(&self.ids).keys().next_back().copied();
+        newest.filter(|_| self.cluster == cluster).unwrap_or(0)
+    }
+
+    /// Writes the mark before this store takes any part, as [`Started::mark`] decides. Returns the cluster that the mark names now.
     ///
     /// # Errors
     /// Those of [`Disk::enter_cluster`].
-    pub fn start_in_cluster(&self, cluster: &[u8], start: u64) -> anyhow::Result<Vec<u8>> {
-        let marked = match &*self.cluster {
-            [] => cluster,
-            own if own != cluster => MIXED,
-            _ if self.list(start..=u64::MAX, 1).is_empty() => return Ok(cluster.to_vec()),
-            _ => {
-                tracing::error!(
-                    "this disk has newer files than the log: were the nodes set back to older copies? These files move to files/aside: \
-                     see \"After a restore\" in crates/defish/BACKUP.md"
-                );
-                MIXED
+    pub fn start_in_cluster(&self, started: &Started) -> anyhow::Result<Vec<u8>> {
+        let cluster = &*started.index.cluster;
+        let marked = started.mark(&self.cluster, self.newest_part(cluster));
+        if self.cluster == cluster {
+            if marked == cluster {
+                return Ok(marked.to_vec());
             }
-        };
+            tracing::error!(
+                "this disk has newer files than the log: were the nodes set back to older copies? These files move to files/aside: \
+                 see \"After a restore\" in crates/defish/BACKUP.md"
+            );
+        }
         let folder = self.folder.display();
         self.enter_cluster(marked).with_context(|| format!(
             "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
@@ -150,13 +147,19 @@ mod tests {
         assert!(folder.path().join("aside/0000000000000001").exists());
     }
 
+    fn started_in(cluster: &[u8]) -> Started {
+        let mut started = Started::default();
+        (started.start, started.index.cluster) = (1, cluster.to_vec().into());
+        started
+    }
+
     #[test]
     fn a_store_that_has_started_in_another_cluster_is_a_stranger_in_its_old_one() {
         let folder = tempfile::tempdir().unwrap();
         // Returns the cluster that the mark has named before.
         let start_in = |cluster: &[u8]| {
             let disk = Disk::open(folder.path()).unwrap();
-            disk.start_in_cluster(cluster, 1).unwrap();
+            disk.start_in_cluster(&started_in(cluster)).unwrap();
             disk.cluster
         };
         let marks = [b"old", b"old", b"new", b"old", b"new"].map(|it| start_in(it));
@@ -165,7 +168,7 @@ mod tests {
         fs::create_dir(folder.path().join("incoming/mark")).unwrap();
         let refused = Disk::open(folder.path())
             .unwrap()
-            .start_in_cluster(b"new", 1);
+            .start_in_cluster(&started_in(b"new"));
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("make the disk writable"), "{refused}");
     }
