@@ -62,10 +62,8 @@ messages! {
         held: BTreeMap<u64, u64> = [btree_map = "uint64, uint64", tag = "10"],
         /// How many parts are [`Part::damaged`].
         damaged: u64 = [uint64, tag = "11"],
-        /// The ids from this one on were skipped, because a disk was newer than the log.
-        skipped_from: u64 = [uint64, tag = "12"],
-        /// The first id behind the skipped ones.
-        skipped_to: u64 = [uint64, tag = "13"],
+        /// The ranges of ids that were skipped because a disk was newer than the log: the first id of each, and the first one after it.
+        skipped: BTreeMap<u64, u64> = [btree_map = "uint64, uint64", tag = "12"],
     }
 
     /// A bucket.
@@ -857,16 +855,16 @@ impl Index {
 pub const MIXED: &[u8] = &[0];
 
 impl Started {
-    /// The cluster that the mark of a store must name before the store takes any part. Until now it names `marked`, which is empty in
-    /// a new store. See [`StoreStarted::newest_part`] for the second argument.
+    /// The cluster that the mark of a store must name before the store takes any part. `marked` is the cluster that it names now,
+    /// and is empty in a new store. `newest_part` is the highest id on the disk.
     ///
     /// A store of another cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put
     /// the old logs back, it would take the parts of this cluster for garbage. The same holds for a disk with an id that the log has
     /// never given: somebody has set the log back.
     pub fn mark(&self, marked: &[u8], newest_part: u64) -> &[u8] {
-        let skipped = self.index.skipped_from..self.index.skipped_to;
+        let mut skipped = self.index.skipped.iter().map(|(from, to)| *from..*to);
         // The number of a start comes from the same counter as the ids of parts.
-        let is_newer = newest_part >= self.start || skipped.contains(&newest_part);
+        let is_newer = newest_part >= self.start || skipped.any(|it| it.contains(&newest_part));
         let is_own =
             *marked == *self.index.cluster && (!is_newer || test_removes_rule!(NewerAside));
         match marked.is_empty() || is_own {

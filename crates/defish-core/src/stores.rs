@@ -35,8 +35,11 @@ const ASIDE_RECORDED: u32 = 1009;
 const NEWER_IDS_SKIPPED: u32 = 1011;
 const _: () = assert!(NEWER_IDS_SKIPPED <= crate::VERSION);
 
-/// A higher id on a disk is the name of a stray file. If the ids leapt behind it, they could run out.
-const ID_ON_DISK_MAX: u64 = 1 << 60;
+/// A higher id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
+const ID_ON_DISK_MAX: u64 = 1 << 52;
+
+/// The index keeps so many ranges of skipped ids, and then forgets the oldest.
+const SKIPPED_RANGES_MAX: usize = 64;
 
 impl Transaction<'_> {
     /// Registers a *store* (a node's folder of file bytes) in the index when its process starts. Each start gets a new incarnation
@@ -106,8 +109,8 @@ impl Transaction<'_> {
         self.index.cluster = cluster;
     }
 
-    /// If a disk has an id that this log has not given yet, the log was set back. Then the ids leap behind those on all disks. The index
-    /// keeps the skipped range, so that stores which start later notice it, too: see [`Started::mark`].
+    /// If a disk has an id that this log has not given yet, the log was set back. Then the ids leap far past it. The index keeps the
+    /// skipped range, so that stores which start later notice it, too: see [`Started::mark`].
     fn skip_ids_on_disk(&mut self, newest_part: u64) {
         let not_given = self.index.next.max(TICKETS)..ID_ON_DISK_MAX;
         if not_given.contains(&newest_part)
@@ -115,7 +118,10 @@ impl Transaction<'_> {
             && !test_removes_rule!(NewerIdsSkipped)
         {
             self.index.next = newest_part.next_multiple_of(TICKETS) + LEAP;
-            (self.index.skipped_from, self.index.skipped_to) = (not_given.start, self.index.next);
+            self.index.skipped.insert(not_given.start, self.index.next);
+            if self.index.skipped.len() > SKIPPED_RANGES_MAX {
+                self.index.skipped.pop_first();
+            }
         }
     }
 

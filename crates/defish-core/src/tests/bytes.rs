@@ -285,7 +285,7 @@ fn parts_aside(log: &mut History) {
     assert!(record.unwrap().unwrap().has_aside, "after a restart");
 }
 
-/// A store has an id on its disk that the log has not given. From version 1011 on the ids leap, but not behind a stray file.
+/// A store has an id on its disk that the log has not given. From version 1011 on the ids leap, but not past a stray file.
 fn newer_disks(log: &mut History) {
     let newer = crate::index_of(&log.state).next + 1000;
     for (version, newest_part, has_leapt) in [

@@ -645,7 +645,14 @@ fn a_disk_that_is_newer_than_the_log_keeps_its_files_however_late_it_starts() {
             for tag in 20..40 {
                 world.put("new", tag);
             }
-            world.start(2);
+            // A second set-back, after the first two stores have finished with the first one.
+            world.pass(HOUR, 3);
+            let state = world.state.clone();
+            world.put("lost too", 40);
+            world.state = state;
+            (0..3).for_each(|at| world.start(at));
+            let ranges = crate::index_of(&world.state).skipped.len();
+            check(ranges == 2, "the ids do not leap twice")?;
             world.pass(HOUR, 3);
             for node in &world.nodes {
                 let is_kept = lost.iter().all(|id| node.disk.aside.contains(id));
