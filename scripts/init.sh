@@ -15,8 +15,8 @@
 #   NODE_PID_DIR   if set, a file init, member, state-machine, raft in it for each process that runs:
 #                  its pid, and its start time in clock ticks since boot, which tells it from a later owner of the pid
 #
-# Where a signal can come, this script uses backquotes, not a dollar sign with parentheses. Bash 5.2 parses those again each time,
-# and cannot run a trap meanwhile: it loses the signal, or leaves the loop that it is in.
+# Where a signal can come, this script uses backquotes, not a dollar sign with parentheses. Bash 5.2 parses the second form again
+# each time, and cannot run a trap meanwhile: it loses the signal, or leaves the loop that it is in.
 # shellcheck disable=SC2006
 set -u
 unset CDPATH # it makes cd print the folder
@@ -141,10 +141,10 @@ start_node() {
 # be just before `wait -n` begins. So the children are looked at each time, and the tick bounds that one gap.
 #
 # If a signal interrupts `wait` just as a child ends, bash can lose that end: it lists the child as running for ever, and `wait` for it
-# would hang. So the system is asked, too. The exit code of such a child is not known, and counts as 1.
+# would hang. So the system is asked, too. The exit code of such a child is not known, and counts as 1: then `is_code_lost` is set.
 await_child() {
   local pid running gone
-  ended='' code=0
+  ended='' code=0 is_code_lost=no
   while :; do
     if [ $terminated != $announced ]; then
       announced=yes
@@ -159,7 +159,7 @@ await_child() {
       case $running in
       *" $pid "*)
         if [[ $gone == *" $pid "* ]]; then
-          ended=$pid code=1
+          ended=$pid code=1 is_code_lost=yes
           return
         fi
         ;;
@@ -196,7 +196,9 @@ note_end() { # [LEVEL]
   esac
   if [ -n "$name" ]; then
     forget "$name"
-    if [ "$code" = 137 ] && [ "${1:-}" = WARN ]; then
+    if [ $is_code_lost = yes ]; then
+      say "$name has ended, and its exit code is not known" "${1:-}"
+    elif [ "$code" = 137 ] && [ "${1:-}" = WARN ]; then
       say "$name was killed by signal 9, perhaps for lack of memory" WARN
     elif [ "$code" -gt 128 ]; then
       say "$name was killed by signal $((code - 128))" "${1:-}"
@@ -220,7 +222,7 @@ trap on_termination TERM INT HUP
 # shellcheck disable=SC2317 # called by the trap
 on_exit() {
   # No `if`: after that failure, bash 5.2 gets the exit code of the next command wrong. A child that gets a signal just after its
-  # start runs this trap, too, and must do nothing.
+  # start runs this trap, too, and must do nothing. Only Bash 4 and later can tell that.
   case ${BASHPID:-$$}:$raft$state_machine$member in
   "$$":?*)
     # shellcheck disable=SC2086 # some may be empty
@@ -353,8 +355,7 @@ while :; do
   esac
   if [ $((SECONDS - started_at)) -ge $STEADY_S ]; then restart_back_off_ms=$BACK_OFF_MIN_MS; fi
   begin_back_off restart_back_off_ms "raft has said why the whole node must start again: it does so"
-  wait "$back_off"
-  end_timer "$back_off" # a signal has interrupted the wait
+  wait "$back_off" || end_timer "$back_off" # a signal may interrupt the wait
   back_off=''
   if [ $terminated = yes ]; then
     code=$START_AGAIN
