@@ -741,6 +741,39 @@ def test_an_endless_command_ends_the_process_and_is_named():
     assert code == 1 and "in c" in text
 
 
+def test_an_endless_command_is_noticed_after_a_lack_of_threads():
+    refuse_threads = """
+def refuse(*_, **__):
+    raise RuntimeError("unable to start watchdog thread")
+service.faulthandler.dump_traceback_later = refuse
+machine ="""
+    code, text = run_python(ENDLESS.replace("\nmachine =", refuse_threads) % "python")
+    assert code == service.FAILED and "entry 2 still runs after" in text
+
+
+WITHOUT_THREADS = """
+import sys
+sys.path.insert(0, sys.argv[1])
+from test_service import *
+
+def refuse(_):
+    raise RuntimeError("can't start new thread")
+
+served, address = service.Service(Memory(Counter)), "unix:{socket}"
+if {at_start}:
+    threading.Thread.start = refuse
+server = service.start(served, address)
+threading.Thread.start = refuse
+grpc.insecure_channel(address).unary_unary("/leeky.state_machine.v1.StateMachine/Handshake")(b"", timeout=20)
+"""
+
+
+@pytest.mark.parametrize("at_start", [True, False])
+def test_a_lack_of_threads_ends_the_process(tmp_path, at_start):
+    code, text = run_python(WITHOUT_THREADS.format(socket=tmp_path / "s", at_start=at_start))
+    assert code == service.FAILED and "can't start new thread" in text, text
+
+
 def test_a_full_disk_is_no_answer_whatever_the_author_makes_of_it(tmp_path):
     class Hiding(ReplicatedSQLite):
         schema = "CREATE TABLE texts (text)"

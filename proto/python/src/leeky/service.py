@@ -108,7 +108,8 @@ class Service:
         while True:
             # This thread does not run while code in C keeps the interpreter for itself. Then Python's own clock ends
             # the process, and writes only where it was.
-            faulthandler.dump_traceback_later(RUN_SECONDS_MAX * 1.2, exit=True)
+            with suppress(RuntimeError):  # That clock needs a thread, and the system may allow none just now.
+                faulthandler.dump_traceback_later(RUN_SECONDS_MAX * 1.2, exit=True)
             time.sleep(min(1, RUN_SECONDS_MAX / 10))
             running, what = self.machine.running, self.machine.doing
             if running and time.monotonic() - running[0] > RUN_SECONDS_MAX:
@@ -416,6 +417,19 @@ def _is_near(peer: str) -> bool:
 # ---- the process ----
 
 
+class _CallThreads(futures.ThreadPoolExecutor):
+    """The threads that answer calls. If one cannot be started, gRPC would never take a call again."""
+
+    def submit(self, *arguments: Any, **named: Any) -> futures.Future[Any]:
+        try:
+            return super().submit(*arguments, **named)
+        except RuntimeError as error:
+            # Python also refuses new work while it shuts down.
+            if not threading.main_thread().is_alive():
+                raise
+            _end("the system allows no further thread (TasksMax, --pids-limit, ulimit -u)", error)
+
+
 def start(service: Service, address: str) -> Any:
     """Listen for the daemon."""
     handlers = {}
@@ -431,13 +445,17 @@ def start(service: Service, address: str) -> Any:
         # Older daemons ping every 10 s while all is quiet. By default that ends their connection.
         ("grpc.http2.max_ping_strikes", 0),
     ]
-    server = grpc.server(futures.ThreadPoolExecutor(CALLS_MAX), options=options)
+    server = grpc.server(_CallThreads(CALLS_MAX), options=options)
     server.add_generic_rpc_handlers(
         (grpc.method_handlers_generic_handler("leeky.state_machine.v1.StateMachine", handlers),)
     )
     if not server.add_insecure_port(address):
         raise RuntimeError(f"cannot listen at {address}")
-    server.start()
+    try:
+        server.start()
+    except RuntimeError as error:
+        # An ordinary exit would wait for this server for ever.
+        _end("gRPC could not start", error)
     note(server)
     return server
 
