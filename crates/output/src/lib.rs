@@ -232,7 +232,11 @@ fn relay(verb: &str, output: OwnedFd) -> io::Result<OwnedFd> {
 
 /// Passes on what another program writes to this end of a pipe, until all have closed the other end.
 pub fn pass_on(mut program: impl Read) {
-    each_line(&mut program, &|line| LOG.push(line));
+    each_line(&mut program, &|line| {
+        LOG.push(line);
+        // This writes only if the system allows no thread for that. The next line, which would try again, may never come.
+        LOG.flush(Duration::ZERO);
+    });
 }
 
 /// Calls `each` with the lines that another program writes, until it has ended. A very long line comes in several parts.
