@@ -2,7 +2,7 @@
 //!
 //! The node that answers first may belong to the wrong cluster (rule: numbers of one cluster). So a client with
 //! several endpoints compares them, and stops when they belong to two clusters. The client waits only a short time
-//! for a silent endpoint, and asks it last from then on.
+//! for a silent endpoint, and asks it last from then on. An endpoint that knows no leader comes after those that know one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -103,6 +103,11 @@ impl Client {
         let wait_until = Instant::now() + left / 2;
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
+        // Such a node may be cut off. An order, such as a revocation, would wait there for a leader until its time is up.
+        if statuses.values().any(|it| it.leader.is_some()) {
+            let leaderless = statuses.iter().filter(|(_, it)| it.leader.is_none());
+            leaderless.for_each(|(address, _)| self.avoid(*address));
+        }
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.
         let cluster_ids = Self::cluster_ids_in(statuses, needs_cluster_id);
         // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.

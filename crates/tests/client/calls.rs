@@ -656,6 +656,19 @@ async fn a_node_that_refuses_the_client_does_not_hide_what_another_says() {
     assert!(matches!(error, ClientError::NoLeader(_)), "{error}");
 }
 
+/// A node that is cut off from the others would keep an order until its time is up.
+#[tokio::test]
+async fn an_order_goes_to_an_endpoint_that_knows_a_leader() {
+    let (cut_off, well) = (Fake::start().await, Fake::start().await);
+    well.node.status.lock().unwrap().leader = Some(well.reference("leader"));
+    let delay = Duration::from_millis(100);
+    cut_off.node.status_delays.lock().unwrap().push_back(delay);
+    let mut client = client(&[&cut_off, &well], 5000);
+    client.leave(Bytes::from_static(&[7; 16])).await.unwrap();
+    let orders = [&cut_off, &well].map(|it| it.node.left.lock().unwrap().len());
+    assert_eq!(orders, [0, 1]);
+}
+
 /// The client waits only briefly for a dead endpoint, and asks it last.
 #[tokio::test]
 async fn a_silent_endpoint_costs_little_at_first_contact() {
