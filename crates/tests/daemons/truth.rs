@@ -141,6 +141,29 @@ fn a_node_is_not_ready_while_an_entry_waits_too_long_for_its_state_machine() {
     }
 }
 
+/// Who restarts one node after the other waits for `/readyz` in between. The state machine of such a node keeps up with its short log.
+#[test]
+fn a_node_is_not_ready_while_it_fetches_the_entries_that_it_has_missed() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("LEEKY_MAX_BATCH_ENTRIES", "2");
+    cluster.set("LEEKY_MAX_INFLIGHT_BATCHES", "1");
+    let mut cluster = cluster.running(3);
+    let leader = cluster.wait_for_voters(3, SOON);
+    let follower = leader % 3 + 1;
+    cluster.kill(follower);
+    let put = |_| cluster.put(leader, "PUT k v").unwrap().index;
+    let last = (0..100).map(put).max().unwrap();
+    let slow_sync = tests::compile_for_preload("daemons/slow_sync.c", &cluster.folder());
+    cluster.set_for(follower, "LD_PRELOAD", slow_sync.to_str().unwrap());
+    cluster.start(follower);
+    let status = cluster.eventually("it is ready", 3 * SOON, |cluster| {
+        cluster.status(follower)?;
+        ready(cluster, follower).find("200 OK")?;
+        cluster.status(follower)
+    });
+    assert!(status.commit_index >= last, "{}", status.commit_index);
+}
+
 /// What lies ahead of the whole cluster's log was never told out of it. A node that is only behind waits.
 #[test]
 fn a_watch_from_an_index_that_the_cluster_does_not_have_is_refused() {

@@ -108,6 +108,21 @@ impl Reads {
         }
     }
 
+    /// Waits until this node's log has all that the cluster has committed by now, or says why it has not. Only the leader can tell a
+    /// follower how far behind it is: its own commit index ends where its log ends.
+    pub async fn wait_for_log(&self, deadline: Instant) -> Result<(), String> {
+        let index = self.read_index(deadline).await.map_err(|it| it.1)?;
+        self.shared.check_room_for(index)?;
+        let mut core = self.shared.core.subscribe();
+        let _ = timeout_at(deadline, core.wait_for(|it| it.commit >= index)).await;
+        match core.borrow().commit {
+            own if own >= index => Ok(()),
+            own => Err(format!(
+                "this node is behind its leader: it has {own} of {index} entries"
+            )),
+        }
+    }
+
     /// The Raft core has refused to confirm a linearizable read (ReadIndex). Makes the error for the client. `NoQuorum` is returned
     /// only if this node leads and really does not reach a majority. Otherwise, if a leader is known, its confirmation was just too
     /// late.

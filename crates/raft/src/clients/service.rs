@@ -345,6 +345,10 @@ impl ClientService {
             let peers = inspection.iter().flat_map(|it| &it.peers);
             let full = peers.filter(|(_, it)| it.health.log_full);
             match &*self.shared.names_of(&full.map(|(id, _)| *id).collect()) {
+                "" if facts.applied < facts.committed => format!(
+                    "this took longer than was allowed. The state machine has applied {} of {} entries: it may be slow, or hang",
+                    facts.applied, facts.committed
+                ),
                 "" => "the cluster serves, and this took longer than was allowed".to_owned(),
                 names => format!("perhaps because the log of {names} has no room"),
             }
@@ -355,15 +359,14 @@ impl ClientService {
     }
 
     /// The check behind `/readyz`: says why this node serves no requests, or `None` if it does. It looks at this node's own state, has a
-    /// read confirmed by a majority, and on a follower also asks the leader whether it serves.
+    /// read confirmed by a majority, and waits for the entries that this read needs. A follower also asks the leader whether it serves.
     pub async fn not_ready(&self) -> Option<String> {
         let deadline = Instant::now() + CONFIRM_DEADLINE;
         let inspection = self.shared.inspect_core().await;
         if let Some(reason) = Facts::gather(&self.shared, inspection.as_ref()).why_not() {
             return Some(reason);
         }
-        let index = self.reads.read_index(deadline).await.map_err(|it| it.1);
-        if let Err(sentence) = index.and_then(|it| self.shared.check_room_for(it)) {
+        if let Err(sentence) = self.reads.wait_for_log(deadline).await {
             return Some(sentence);
         }
         let Some(leader) = self.shared.leader() else {
