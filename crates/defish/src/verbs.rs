@@ -55,6 +55,7 @@ pub enum Verb {
     ///
     /// As in S3, this succeeds if there is no such file, and only warns. It takes no folder or pattern: for those, use
     /// `aws s3 rm --recursive`.
+    #[command(alias = "rm")]
     Delete {
         /// Its bucket and its name
         remote: String,

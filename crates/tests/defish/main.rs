@@ -322,7 +322,7 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     let files = Files::started(1);
     let here = files.file("it's a cat");
     std::fs::write(&here, "meow").unwrap();
-    for remote in ["photos/", "photos/猫/", "photos/two\nlines"] {
+    for remote in ["photos/", "photos/猫/.", "photos/two\nlines"] {
         files.says(1, &["put", &here, remote]);
     }
     assert_eq!(files.says(1, &["ls"]), "photos/\n");

@@ -65,6 +65,10 @@ impl Put {
     pub async fn run(self) -> Result<()> {
         let s3 = &self.s3.clone().open()?;
         let mut remote = self.remote.clone();
+        // People write `photos/.` for a folder, as they do with `cp`.
+        if remote.ends_with("/.") {
+            remote.pop();
+        }
         if remote.ends_with('/') {
             let problem = "has no name in UTF-8 that the stored file could get";
             let advice = || format!("{:?} {problem}: write a name after {remote}", self.local);
