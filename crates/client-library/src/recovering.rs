@@ -510,7 +510,8 @@ impl Survivors {
         };
         let original = match self.stopped {
             Some(_) => {
-                " If this directory is a copy, the node that has the original must stay switched off."
+                " If this directory is a copy, the node that has the original must stay switched off. If its state machine has come \
+                 further than its log, the new cluster keeps that newer state."
             }
             None => "",
         };

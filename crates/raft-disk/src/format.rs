@@ -95,7 +95,8 @@ pub(crate) fn head_length(
     // The caller verifies the header's checksum only afterwards, because another version may store it in another place.
     if version != our_version {
         return Err(Flaw::Unknown(format!(
-            "format {version} is not the one that this version reads, {our_version}"
+            "format {version} is not the one that this version reads, {our_version}. If no other version has run here, the head of \
+             this file is damaged"
         )));
     }
     Ok(u64::from(length))
