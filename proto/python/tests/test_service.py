@@ -774,6 +774,21 @@ def test_a_lack_of_threads_ends_the_process(tmp_path, at_start):
     assert code == service.FAILED and "can't start new thread" in text, text
 
 
+def test_a_server_that_listens_and_does_not_answer_ends_the_process(tmp_path):
+    program = f"""
+import socket
+from leeky import service
+
+service.START_SECONDS = 0.1
+listener = socket.socket(socket.AF_UNIX)
+listener.bind("{tmp_path}/s")
+listener.listen()
+service._check_server("unix:{tmp_path}/s")
+"""
+    code, text = run_python(program)
+    assert code == service.FAILED and "gRPC does not answer" in text, text
+
+
 def test_a_full_disk_is_no_answer_whatever_the_author_makes_of_it(tmp_path):
     class Hiding(ReplicatedSQLite):
         schema = "CREATE TABLE texts (text)"

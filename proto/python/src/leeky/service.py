@@ -7,6 +7,7 @@ import hashlib
 import os
 import secrets
 import signal
+import socket
 import sys
 import threading
 import time
@@ -45,6 +46,9 @@ CHUNK_BYTES = 1 << 20
 
 #: So often an empty chunk says that the next one is being written. Older daemons give up after 10 s of silence.
 SNAPSHOT_SIGN_SECONDS = 3.0
+
+#: How long the server may take to answer this process itself, after its start.
+START_SECONDS = 20.0
 
 #: After the order to end, how long the last answers may take.
 STOP_SECONDS = 0.2
@@ -418,7 +422,7 @@ def _is_near(peer: str) -> bool:
 
 
 class _CallThreads(futures.ThreadPoolExecutor):
-    """The threads that answer calls. If one cannot be started, gRPC would never take a call again."""
+    """The threads that answer calls. If one cannot be started, gRPC takes no call any more, so the process ends."""
 
     def submit(self, *arguments: Any, **named: Any) -> futures.Future[Any]:
         try:
@@ -460,11 +464,28 @@ def start(service: Service, address: str) -> Any:
     return server
 
 
+def _check_server(address: str) -> None:
+    """End the process unless its server answers. gRPC raises no error if its threads in C could not start."""
+    kind, _, path = address.partition(":")
+    host, _, port = address.rpartition(":")
+    family = socket.AF_UNIX if kind == "unix" else socket.AF_INET6 if "[" in host else socket.AF_INET
+    try:
+        with socket.socket(family) as connection:
+            connection.settimeout(START_SECONDS)
+            connection.connect(path if kind == "unix" else (host.strip("[]"), int(port)))
+            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")  # With this, each client of HTTP/2 begins.
+            connection.recv(1)
+    except socket.timeout as error:
+        _end("gRPC does not answer, probably because the system allows no further thread", error)
+    except OSError:
+        pass  # This says nothing about the threads.
+
+
 def address() -> str:
     """Where the daemon of this node looks for its state machine."""
-    socket = os.environ.get("LEEKY_STATE_MACHINE_SOCKET")
-    if socket:
-        return f"unix:{socket}"
+    path = os.environ.get("LEEKY_STATE_MACHINE_SOCKET")
+    if path:
+        return f"unix:{path}"
     ip = ip_address(os.environ.get("LEEKY_BIND_IP") or "127.0.0.1")
     if ip.is_unspecified:
         ip = ip_address("127.0.0.1")  # where the daemon looks for it, also with IPv6
@@ -487,6 +508,7 @@ def serve(program: type[Replicated]) -> None:
     service = Service(machine)
     threading.Thread(target=service.watch, daemon=True).start()
     server = start(service, address())
+    _check_server(address())
     print(f"leeky: {program.__name__} serves at {address()}, from entry {machine.applied}", flush=True)
     wait_for_order()
     service.stop()
