@@ -2,7 +2,7 @@
 //!
 //! The node that answers first may belong to the wrong cluster (rule: numbers of one cluster). So a client with
 //! several endpoints compares them, and stops when they belong to two clusters. The client waits only a short time
-//! for a silent endpoint, and asks it last from then on. An endpoint that knows no leader comes after those that know one.
+//! for a silent endpoint, and asks it last from then on. Among those that answer, the ones that know a leader come first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -103,10 +103,13 @@ impl Client {
         let wait_until = Instant::now() + left / 2;
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
-        // Such a node may be cut off. An order, such as a revocation, would wait there for a leader until its time is up.
+        // A node that knows no leader may be cut off. An order, such as a revocation, would wait there until its time is up.
         if statuses.values().any(|it| it.leader.is_some()) {
-            let leaderless = statuses.iter().filter(|(_, it)| it.leader.is_none());
-            leaderless.for_each(|(address, _)| self.avoid(*address));
+            let is_leaderless =
+                |it: &SocketAddr| statuses.get(it).is_some_and(|it| it.leader.is_none());
+            resolved.addresses.sort_by_key(is_leaderless);
+            let leaderless = resolved.addresses.iter().copied().filter(is_leaderless);
+            leaderless.for_each(|address| self.avoid(address));
         }
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.
         let cluster_ids = Self::cluster_ids_in(statuses, needs_cluster_id);
