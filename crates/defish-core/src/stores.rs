@@ -38,7 +38,7 @@ const _: () = assert!(NEWER_IDS_SKIPPED <= crate::VERSION);
 /// A higher id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
 const ID_ON_DISK_MAX: u64 = 1 << 52;
 
-/// The index keeps so many ranges of skipped ids, and then forgets the oldest.
+/// The index keeps at most this many ranges of skipped ids, and forgets the oldest.
 const SKIPPED_RANGES_MAX: usize = 64;
 
 impl Transaction<'_> {

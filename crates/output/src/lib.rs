@@ -234,7 +234,7 @@ fn relay(verb: &str, output: OwnedFd) -> io::Result<OwnedFd> {
 pub fn pass_on(mut program: impl Read) {
     each_line(&mut program, &|line| {
         LOG.push(line);
-        // This writes only if the system allows no thread for that. The next line, which would try again, may never come.
+        // If the queue's thread could not be started, write the line here. The next line, which would try again, may never come.
         LOG.flush(Duration::ZERO);
     });
 }

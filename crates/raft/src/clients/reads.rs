@@ -118,7 +118,7 @@ impl Reads {
         match core.borrow().commit {
             own if own >= index => Ok(()),
             own => Err(format!(
-                "this node is behind its leader: it has {own} of {index} entries"
+                "this node is behind its leader: it has come to entry {own} of {index}"
             )),
         }
     }
