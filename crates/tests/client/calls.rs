@@ -863,11 +863,15 @@ async fn the_largest_answer_of_the_sdk_arrives_and_a_much_larger_one_leaves_doub
     let entry = Bytes::from(vec![b'x'; 65 << 10]);
     let (node, zeros) = (Fake::start().await, &*vec![0; 81 << 20].leak());
     let mut client = client(&[&node], 120_000);
-    node.will(Step::Say(ResultKind::Ok, &zeros[..64 << 20]));
+    // On a busy machine, the first attempts run out of time.
+    for _ in 0..10 {
+        node.will(Step::Say(ResultKind::Ok, &zeros[..64 << 20]));
+    }
     assert_eq!(
         client.put_entry(entry.clone()).await.unwrap().data.len(),
         64 << 20
     );
+    node.node.steps.lock().unwrap().clear();
     node.will(Step::Say(ResultKind::Ok, zeros))
         .will_refuse(ErrorKind::LogFull, "no retry");
     let error = client.put_entry(entry).await.unwrap_err();

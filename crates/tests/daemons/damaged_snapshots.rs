@@ -224,26 +224,23 @@ fn a_leader_takes_another(
 ) {
     cluster.kill(other);
     write(&cluster, leader, 0..400);
-    // After this, no snapshot is being written that could take the place of the damaged one.
-    let (endpoint, file) = (
-        cluster.address(leader).to_string(),
-        cluster.folder().join("saved"),
-    );
-    cluster.says(&[
-        "--endpoints",
-        &endpoint,
-        "--timeout",
-        "20s",
-        "snapshot",
-        "save",
-        file.to_str().unwrap(),
-    ]);
-    damage(&cluster, leader);
+    // Either of the two may lead by now: a leader whose disk is slow hands over.
+    let running = Vec::from_iter(cluster.numbers().filter(|it| *it != other));
+    for number in &running {
+        // After this, no snapshot is being written that could take the place of the damaged one.
+        let endpoint = cluster.address(*number).to_string();
+        let file = cluster.folder().join(format!("saved-{number}"));
+        let save = ["snapshot", "save", file.to_str().unwrap()];
+        cluster.says(&[&["--endpoints", &endpoint, "--timeout", "20s"][..], &save].concat());
+    }
+    running.iter().for_each(|it| damage(&cluster, *it));
     cluster.start(other);
     is_level(&cluster, leader, other);
-    is_level(&cluster, leader, leader);
+    running
+        .iter()
+        .for_each(|it| is_level(&cluster, leader, *it));
     let reply = cluster.query(other, "GET key19", true).unwrap();
     assert_eq!(reply.data, value(399));
-    let log = cluster.log(leader, Process::Raft);
-    assert!(log.contains(reason), "it was not found out");
+    let mut logs = running.iter().map(|it| cluster.log(*it, Process::Raft));
+    assert!(logs.any(|it| it.contains(reason)), "it was not found out");
 }

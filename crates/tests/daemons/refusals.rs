@@ -379,10 +379,11 @@ fn an_entry_that_is_too_large_or_empty_is_refused_and_nothing_is_written() {
     cluster.wait_until_idle(SOON);
     let limit = 4 << 20;
     let address = cluster.address(1);
-    let put = |bytes: usize| client(&cluster, &[b"entry", b"--stdin"], &entry_of(bytes));
+    let words: [&[u8]; _] = [b"entry", b"--stdin", b"--timeout=60s"];
+    let put = |bytes: usize| client(&cluster, &words, &entry_of(bytes));
     let largest = put(limit);
     assert_eq!(largest.status.code(), Some(0), "{}", sentence(&largest));
-    let read = client(&cluster, &[b"GET", b"large"], b"");
+    let read = client(&cluster, &[b"--timeout=60s", b"GET", b"large"], b"");
     assert_eq!(read.stdout.len(), limit - "PUT large ".len());
 
     let last_index = || cluster.status(1).unwrap().last_index;

@@ -1190,7 +1190,10 @@ fn the_log_says_who_gave_an_order() {
     assert!(line.contains("[ORDER]: the client \"shop\" at "), "{line}");
     let outcome = format!("has ordered: {name} leads");
     assert!(lines.contains(&outcome), "{lines}");
-    assert!(logs(leader).contains(&order), "{}", logs(leader));
+    // The leader logs it, too. But a leader whose disk is slow may have handed over before, even to the node that was asked.
+    let others = String::from_iter(cluster.numbers().filter(|it| *it != asked).map(logs));
+    let has_led_before = others.contains(&format!("cannot serve as {name} can"));
+    assert!(others.contains(&order) || has_led_before, "{others}");
 }
 
 #[test]

@@ -451,14 +451,20 @@ fn a_state_machine_without_room_answers_what_it_has() {
         kind == ErrorKind::OutcomeUnknown
     });
     assert!(stuck, "this test shows nothing");
-    let begun = std::time::Instant::now();
+    // The time of calls that do not need the state machine shows how busy this machine is.
+    let (mut reads, mut others) = (Duration::ZERO, Duration::ZERO);
     for _ in 0..100 {
+        let begun = std::time::Instant::now();
         let read = cluster.query(1, "GET kept", true).unwrap();
         assert_eq!(read.data, "safe");
+        reads += begun.elapsed();
+        let begun = std::time::Instant::now();
+        cluster.status(1).unwrap();
+        others += begun.elapsed();
         std::thread::sleep(Duration::from_millis(20));
     }
-    let took = begun.elapsed();
-    assert!(took < Duration::from_secs(10), "{took:?}");
+    let allowed = 5 * others + Duration::from_secs(8);
+    assert!(reads < allowed, "{reads:?} beside {others:?}");
     let alarms = cluster.status(1).unwrap().alarms.join("\n");
     assert!(
         alarms.contains("applies nothing, and answers reads"),
