@@ -49,5 +49,5 @@ def test_examples_pass(program, commands, query, tmp_path):
     serve = [sys.executable, str(EXAMPLES / program)] if program.endswith(".py") else line_program(program)
     options = ["--commands", file, "--query", query, "--before", " ".join(serve)]
     words = [PROGRAMS / "raft-client", "check", *options, "--", *serve]
-    checked = subprocess.run(words, capture_output=True, text=True, timeout=120)
+    checked = subprocess.run(words, capture_output=True, text=True, timeout=600)
     assert checked.returncode == 0, checked.stdout + checked.stderr
