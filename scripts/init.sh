@@ -222,7 +222,7 @@ trap on_termination TERM INT HUP
 # shellcheck disable=SC2317 # called by the trap
 on_exit() {
   # No `if`: after that failure, bash 5.2 gets the exit code of the next command wrong. A child that gets a signal just after its
-  # start runs this trap, too, and must do nothing. Only Bash 4 and later can tell that.
+  # start runs this trap, too, and must do nothing. Bash 3.2 has no BASHPID, so there a child cannot tell that it is one.
   case ${BASHPID:-$$}:$raft$state_machine$member in
   "$$":?*)
     # shellcheck disable=SC2086 # some may be empty

@@ -141,7 +141,8 @@ fn a_node_is_not_ready_while_an_entry_waits_too_long_for_its_state_machine() {
     }
 }
 
-/// Who restarts one node after the other waits for `/readyz` in between. The state machine of such a node keeps up with its short log.
+/// An operator who restarts the nodes one by one waits for `/readyz` each time. A node that has missed entries must not be ready just
+/// because its state machine has applied all that its own log has.
 #[test]
 fn a_node_is_not_ready_while_it_fetches_the_entries_that_it_has_missed() {
     let mut cluster = Cluster::new(3);
