@@ -532,9 +532,10 @@ impl Client {
         locked(&self.shared.failed_at).insert(address, Instant::now());
     }
 
-    fn is_avoided(&self, address: SocketAddr) -> bool {
+    /// Sorted by this, the addresses that are not avoided come first, and the one that has failed most recently comes last.
+    pub(crate) fn avoided_since(&self, address: SocketAddr) -> Option<Instant> {
         let failed_at = locked(&self.shared.failed_at).get(&address).copied();
-        failed_at.is_some_and(|at| at.elapsed() < AVOID_TIME)
+        failed_at.filter(|at| at.elapsed() < AVOID_TIME)
     }
 
     /// Whether too little time is left before `deadline` for another attempt to send a request.
@@ -692,7 +693,8 @@ impl Client {
             return;
         };
         // Stay away from a leader that was slow lately. A follower's answer to a query does not show that its leader works again.
-        let may_hang = || matches!(reply, Reply::Query(_)) && self.is_avoided(leader.address);
+        let may_hang =
+            || matches!(reply, Reply::Query(_)) && self.avoided_since(leader.address).is_some();
         if leader.address == answered {
             self.leader = Some(leader);
         } else if self.denied_by != Some(leader.address) && !may_hang() {

@@ -67,8 +67,8 @@ impl Client {
     /// remembers the cluster id. The clones of a client share the result. With a single address there is nothing to compare, so
     /// it is asked only if `needs_cluster_id`: the request names a log index, which is only valid in one cluster.
     ///
-    /// Returns the addresses of the endpoints, with those that did not answer at the end. `None`: nothing was looked up,
-    /// because the check was done before, or the deadline has passed.
+    /// Returns the addresses of the endpoints. `None`: nothing was looked up, because the check was done before, or the deadline has
+    /// passed.
     ///
     /// # Errors
     /// [`ClientError::OtherCluster`] when the endpoints belong to several clusters.
@@ -90,7 +90,7 @@ impl Client {
             return Ok(None);
         }
         let left = until(deadline);
-        let mut resolved = resolve(&self.options.endpoints, left).await;
+        let resolved = resolve(&self.options.endpoints, left).await;
         if resolved.addresses.len() < 2 && !needs_cluster_id {
             // With no address at all, a later lookup may find several, so the check stays open.
             if !resolved.addresses.is_empty() {
@@ -103,14 +103,7 @@ impl Client {
         let wait_until = Instant::now() + left / 2;
         let addresses = &resolved.addresses;
         let statuses = self.quick_statuses(addresses, wait_until, deadline).await;
-        // A node that knows no leader may be cut off. An order, such as a revocation, would wait there until its time is up.
-        if statuses.values().any(|it| it.leader.is_some()) {
-            let is_leaderless =
-                |it: &SocketAddr| statuses.get(it).is_some_and(|it| it.leader.is_none());
-            resolved.addresses.sort_by_key(is_leaderless);
-            let leaderless = resolved.addresses.iter().copied().filter(is_leaderless);
-            leaderless.for_each(|address| self.avoid(address));
-        }
+        self.avoid_doubtful(addresses, &statuses);
         // If the id is needed and no node serves, that of the cluster which they no longer serve is taken.
         let cluster_ids = Self::cluster_ids_in(statuses, needs_cluster_id);
         // Fails if the ids differ. The check is then not marked as done, so the next request repeats it.
@@ -119,14 +112,28 @@ impl Client {
         if !cluster_ids.is_empty() {
             shared.endpoints_checked.get_or_init(|| ());
         }
-        let has_not_answered = |address: &SocketAddr| !cluster_ids.contains_key(address);
-        resolved.addresses.sort_by_key(has_not_answered);
-        // Clones ask these last, too. Otherwise each would wait for all endpoints that hang.
-        if !cluster_ids.is_empty() {
-            let silent = resolved.addresses.iter().copied().filter(has_not_answered);
-            silent.for_each(|address| self.avoid(address));
-        }
         Ok(Some(resolved))
+    }
+
+    /// Makes this client and its clones ask last those `addresses` that would let a request wait: first the nodes that know no leader
+    /// while others do, because they may be cut off, and then those that have not answered.
+    fn avoid_doubtful(
+        &self,
+        addresses: &[SocketAddr],
+        statuses: &BTreeMap<SocketAddr, StatusReply>,
+    ) {
+        if statuses.values().any(|it| it.leader.is_some()) {
+            let is_leaderless =
+                |it: &&SocketAddr| statuses.get(it).is_some_and(|it| it.leader.is_none());
+            addresses
+                .iter()
+                .filter(is_leaderless)
+                .for_each(|it| self.avoid(*it));
+        }
+        if !statuses.is_empty() {
+            let silent = addresses.iter().filter(|it| !statuses.contains_key(it));
+            silent.for_each(|it| self.avoid(*it));
+        }
     }
 
     /// The cluster id that each address reports in its status. `needs_cluster_id`: the request names a log index.

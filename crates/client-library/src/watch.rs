@@ -188,10 +188,13 @@ impl Watch<'_> {
                 ..Round::default()
             };
             let mut addresses = resolved.addresses;
-            // Begins after the node that was asked last.
+            // Begins after the node that was asked last. That node, and those that the client avoids, come at the end.
             if let Some(last) = addresses.iter().position(|it| Some(*it) == self.last_asked) {
                 addresses.rotate_left(last + 1);
             }
+            addresses.sort_by_cached_key(|it| {
+                (Some(*it) == self.last_asked, self.client.avoided_since(*it))
+            });
             for (tried, &address) in addresses.iter().enumerate() {
                 let addresses_left = addresses.len() - tried;
                 match self.attempt(address, deadline, addresses_left).await {

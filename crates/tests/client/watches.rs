@@ -34,6 +34,25 @@ fn ends_each_watch(node: &Fake) {
     }
 }
 
+/// A node that is cut off from the others would let each watch wait. Only the first watch asks the nodes for their status.
+#[tokio::test]
+async fn all_watches_of_a_client_begin_at_a_node_that_knows_a_leader() {
+    let (cut_off, well) = (Fake::start().await, Fake::start().await);
+    well.node.status.lock().unwrap().leader = Some(well.reference("leader"));
+    // The client waits only briefly after the first answer, so that must be the one which counts.
+    let delay = Duration::from_millis(100);
+    cut_off.node.status_delays.lock().unwrap().push_back(delay);
+    let client = client(&[&cut_off, &well], 20_000);
+    for _ in 0..2 {
+        cut_off.will_tell(vec![told(9, &[])]);
+        well.will_tell(vec![told(9, &[])]);
+        next(&mut client.clone().watch("WATCH".into(), 0))
+            .await
+            .unwrap();
+    }
+    assert_eq!([cut_off, well].map(|it| it.watched_from().len()), [0, 2]);
+}
+
 #[tokio::test]
 async fn it_goes_on_at_another_node_behind_what_was_told_last() {
     let (first, second) = (Fake::start().await, Fake::start().await);
