@@ -347,7 +347,7 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     files.says(1, &["put", &here, "s3://photos/aws/"]);
     let name = "s3://photos/aws/it's a cat";
     assert_eq!(files.says(1, &["get", name, "-"]), "meow");
-    files.says(1, &["delete", name]);
+    files.says(1, &["rm", name]);
     assert_eq!(files.says(1, &["ls", "s3://photos"]), top);
     assert_eq!(files.says(1, &["ls", "/photos"]), top);
 

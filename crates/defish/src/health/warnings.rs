@@ -155,8 +155,8 @@ impl StoreHealth {
         } else if self.disk_percent == 100 {
             format!(
                 "the disk of {node} is full, or fails. If `df` and `df -i` show room, the node cannot write or sync in DATADIR/files: \
-                 read its log, and check permissions and quotas. After errors of the disk, stop the node, and run `fsck`. If the disk is \
-                 only full, delete files, or add a node"
+                 read its log, and check permissions and quotas, and `ulimit -f`. After errors of the disk, stop the node, and run `fsck`. \
+                 If the disk is only full, delete files, or add a node"
             )
         } else {
             format!(

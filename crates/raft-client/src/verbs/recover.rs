@@ -72,7 +72,9 @@ impl Recover {
         if self.withdraw {
             let remarks = survivors.remarks();
             if !remarks.is_empty() {
-                print_to_stderr("A recovery cannot be withdrawn in these places:");
+                print_to_stderr(
+                    "A recovery cannot be withdrawn in these places (the result for the other nodes follows):",
+                );
                 print_to_stderr(remarks.trim_end());
             }
             // Here `--yes` confirms that the missing nodes are switched off permanently.

@@ -145,7 +145,7 @@ fn sentence(shared: &DaemonState, event: &Event) -> String {
             let what = match trouble {
                 Trouble::Program => "its state machine does not answer, or is behind",
                 Trouble::Room => "its log may not grow, for want of room",
-                Trouble::Disk => "its disk is slow",
+                Trouble::Disk => "its disk is slow, or the process gets too little processor time",
             };
             format!(
                 "this leader cannot serve as {} can: {what}",
