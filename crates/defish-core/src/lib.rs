@@ -53,7 +53,7 @@ use records::Transaction;
 
 /// The version of what commands do. Other programs have much lower ones. So if a person starts one by mistake on the state of a file
 /// store, `raft` does not use it, and says so.
-const VERSION: u32 = 1011;
+const VERSION: u32 = 1012;
 
 /// The answer to what is no command of this version. All replicas must say the same, so it never changes.
 const UNKNOWN: &str = "this is no command that the file store knows, and nothing was changed. If a program of a later version has sent \

@@ -303,7 +303,8 @@ messages! {
         alone: bool = [bool, tag = "3"],
         /// 32 random bytes. Those of the first store become [`Index::secret`].
         secret: Bytes = [bytes = "bytes", tag = "4"],
-        /// The highest id of a part on its disk. 0 if it has none, or if the disk is not of this cluster.
+        /// The highest id of a part on its disk, also of those that lie aside. 0 if it has none, or if the disk is of another
+        /// cluster: see [`may_have_parts_of`].
         newest_part: u64 = [uint64, tag = "5"],
     }
 
@@ -854,9 +855,14 @@ impl Index {
 /// In the mark of a store, in the place of a cluster's id: its parts may be of several clusters.
 pub const MIXED: &[u8] = &[0];
 
+/// Whether a disk whose mark names the cluster `marked` may have parts of `cluster`.
+pub fn may_have_parts_of(marked: &[u8], cluster: &[u8]) -> bool {
+    marked == cluster || marked == MIXED
+}
+
 impl Started {
     /// The cluster that the mark of a store must name before the store takes any part. `marked` is the cluster that it names now,
-    /// and is empty in a new store. `newest_part` is the highest id on the disk.
+    /// and is empty in a new store. `newest_part` is the highest id on the disk, without those that lie aside.
     ///
     /// A store of another cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put
     /// the old logs back, it would take the parts of this cluster for garbage. The same holds for a disk with an id that the log has

@@ -33,7 +33,10 @@ const ASIDE_RECORDED: u32 = 1009;
 
 /// From this version on, the ids leap when a disk is newer than the log.
 const NEWER_IDS_SKIPPED: u32 = 1011;
-const _: () = assert!(NEWER_IDS_SKIPPED <= crate::VERSION);
+
+/// From this version on, that leap has a random length.
+const RANDOM_LEAP: u32 = 1012;
+const _: () = assert!(RANDOM_LEAP <= crate::VERSION);
 
 /// A higher id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
 const ID_ON_DISK_MAX: u64 = 1 << 52;
@@ -54,7 +57,7 @@ impl Transaction<'_> {
         if self.index.cluster != started.cluster {
             self.enter_cluster(started.cluster);
         }
-        self.skip_ids_on_disk(started.newest_part);
+        self.skip_ids_on_disk(started.newest_part, store.process);
         // The first store supplies the shared secret with which all stores authenticate each other.
         if self.index.secret.is_empty() {
             self.index.secret = started.secret;
@@ -111,13 +114,17 @@ impl Transaction<'_> {
 
     /// If a disk has an id that this log has not given yet, the log was set back. Then the ids leap far past it. The index keeps the
     /// skipped range, so that stores which start later notice it, too: see [`Started::mark`].
-    fn skip_ids_on_disk(&mut self, newest_part: u64) {
+    ///
+    /// The log may be set back to the same copy again. With `random`, the ids then leap to another place.
+    fn skip_ids_on_disk(&mut self, newest_part: u64, random: u64) {
         let not_given = self.index.next.max(TICKETS)..ID_ON_DISK_MAX;
         if not_given.contains(&newest_part)
             && self.version >= NEWER_IDS_SKIPPED
             && !test_removes_rule!(NewerIdsSkipped)
         {
-            self.index.next = newest_part.next_multiple_of(TICKETS) + LEAP;
+            let is_random = self.version >= RANDOM_LEAP && !test_removes_rule!(RandomLeap);
+            let extra = if is_random { random % LEAP } else { 0 };
+            self.index.next = (newest_part + extra).next_multiple_of(TICKETS) + LEAP;
             self.index.skipped.insert(not_given.start, self.index.next);
             if self.index.skipped.len() > SKIPPED_RANGES_MAX {
                 self.index.skipped.pop_first();

@@ -165,12 +165,14 @@ async fn serve_files(
     if let Some(other) = find_clone(disk.id, &cluster, &index, &state, connect_to_peers).await? {
         return give_way_to_clone(&disk, &other, &member).await;
     }
+    let own_cluster = cluster.clone();
+    let highest_id = disk.run(move |it| Ok(it.highest_id(&own_cluster)));
     let registration = StoreStarted {
         store: Store {
             zone: config.zone.clone(),
             ..describe_store(&disk, &member, ip).await?
         },
-        newest_part: disk.newest_part(&cluster),
+        newest_part: highest_id.await?,
         cluster,
         // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,

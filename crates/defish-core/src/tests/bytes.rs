@@ -200,6 +200,7 @@ fn history() -> Vec<String> {
     parts_aside(&mut log);
     uploads_of_removed_buckets(&mut log);
     newer_disks(&mut log);
+    random_leaps(&mut log);
     log.lines
 }
 
@@ -300,6 +301,25 @@ fn newer_disks(log: &mut History) {
         started.newest_part = newest_part;
         log.order(0, Order::StoreStarted(started));
         assert_eq!(crate::index_of(&log.state).next > newer, has_leapt);
+    }
+}
+
+/// From version 1012 on, the random number of the store's process makes the leap longer.
+fn random_leaps(log: &mut History) {
+    for (version, extra) in [(1011, 0), (1012, 1 << 30)] {
+        log.version = Some(version);
+        let Order::StoreStarted(mut started) = start(11, "restored") else {
+            unreachable!()
+        };
+        let newer = crate::index_of(&log.state).next;
+        (started.newest_part, started.store.process) =
+            (newer, (u64::from(version) << 40) + (1 << 30));
+        log.order(0, Order::StoreStarted(started));
+        let next = crate::index_of(&log.state).next;
+        assert_eq!(
+            next - newer,
+            crate::limits::LEAP + extra + crate::limits::TICKETS
+        );
     }
 }
 

@@ -49,6 +49,8 @@ pub enum Rule {
     NewerAside,
     /// A log that was set back gives the ids again that are on the disks.
     NewerIdsSkipped,
+    /// Two set-backs to the same copy leap to the same ids.
+    RandomLeap,
     /// Stores fill their disks to the end.
     RoomIsLeft,
     /// What cannot be read counts as not there.

@@ -668,6 +668,47 @@ fn a_disk_that_is_newer_than_the_log_keeps_its_files_however_late_it_starts() {
     }
 }
 
+/// Two stores have moved their newer files aside, or are about to, when the log is set back again. The third one starts only afterwards.
+#[test]
+fn files_that_lie_aside_make_the_ids_leap_again() {
+    for hours in [0, 3] {
+        let mut world = World::new(3, 34);
+        let state = world.state.clone();
+        world.put("later", 1);
+        let lost = world.find("later").file.unwrap().id;
+        world.crash(2);
+        for _ in 0..2 {
+            world.state = state.clone();
+            (0..2).for_each(|at| world.start(at));
+            world.pass(HOUR, hours);
+        }
+        assert!(crate::index_of(&world.state).next > crate::limits::LEAP);
+        world.start(2);
+        world.pass(HOUR, 3);
+        assert!(world.nodes[2].disk.aside.contains(&lost));
+    }
+}
+
+/// After each set-back, another store starts first, and has the same newest file. A new store helps it to take a file.
+#[test]
+fn two_set_backs_to_the_same_copy_give_different_ids() {
+    prove(Rule::RandomLeap, || {
+        let mut world = World::new(3, 33);
+        let state = world.state.clone();
+        world.put("later", 1);
+        let mut first_id_with = |first| {
+            world.state = state.clone();
+            (0..world.nodes.len()).for_each(|at| world.crash(at));
+            world.start(first);
+            world.join();
+            world.put("new", 2);
+            world.find("new").file.unwrap().id
+        };
+        let distance = first_id_with(0).abs_diff(first_id_with(1));
+        check(distance > 1 << 20, "both times give the same ids")
+    });
+}
+
 #[test]
 fn the_files_of_another_cluster_lie_aside() {
     prove(Rule::StrangersAside, || {

@@ -142,11 +142,12 @@ impl World {
             free: node.free(),
             ..Store::default()
         };
-        let newest = node.disk.parts.keys().next_back().copied();
-        let newest_part = newest.filter(|_| node.disk.cluster == cluster).unwrap_or(0);
+        let newest_part = node.disk.parts.keys().next_back().copied().unwrap_or(0);
+        let highest = newest_part.max(node.disk.aside.last().copied().unwrap_or(0));
+        let is_counted = may_have_parts_of(&node.disk.cluster, cluster);
         let started = Order::StoreStarted(StoreStarted {
             store,
-            newest_part,
+            newest_part: if is_counted { highest } else { 0 },
             cluster: cluster.into(),
             alone: self.alone,
             secret: b"secret".as_slice().into(),

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use defish_core::model::{MIXED, Started};
+use defish_core::model::{MIXED, Started, may_have_parts_of};
 
 use super::Disk;
 use super::aside::{move_aside, sync_names};
@@ -14,10 +14,22 @@ use super::syncing::sync_path;
 use crate::{hex, locked};
 
 impl Disk {
-    /// The highest id of a part on this disk. 0 if there is none, or if the disk is not of this cluster.
-    pub fn newest_part(&self, cluster: &[u8]) -> u64 {
-        let newest = locked(&self.ids).keys().next_back().copied();
-        newest.filter(|_| self.cluster == cluster).unwrap_or(0)
+    /// The highest id in `parts`, or 0.
+    fn newest_part(&self) -> u64 {
+        locked(&self.ids).keys().next_back().copied().unwrap_or(0)
+    }
+
+    /// The highest id in `parts` or `aside` that `cluster` may have given, or 0. A store can serve without `aside`, so an error there is
+    /// ignored.
+    pub fn highest_id(&self, cluster: &[u8]) -> u64 {
+        if !may_have_parts_of(&self.cluster, cluster) {
+            return 0;
+        }
+        let aside = self.list_aside().unwrap_or_default();
+        aside
+            .iter()
+            .map(|it| it.0)
+            .fold(self.newest_part(), u64::max)
     }
 
     /// Writes the mark before this store takes any part, as [`Started::mark`] decides. Returns the cluster that the mark names now.
@@ -26,7 +38,7 @@ impl Disk {
     /// Those of [`Disk::enter_cluster`].
     pub fn start_in_cluster(&self, started: &Started) -> anyhow::Result<Vec<u8>> {
         let cluster = &*started.index.cluster;
-        let marked = started.mark(&self.cluster, self.newest_part(cluster));
+        let marked = started.mark(&self.cluster, self.newest_part());
         if self.cluster == cluster {
             if marked == cluster {
                 return Ok(marked.to_vec());
@@ -145,6 +157,10 @@ mod tests {
             "the old parts are aside"
         );
         assert!(folder.path().join("aside/0000000000000001").exists());
+        assert_eq!(
+            [new.highest_id(&new.cluster), new.highest_id(b"other")],
+            [1, 0]
+        );
     }
 
     fn started_in(cluster: &[u8]) -> Started {
