@@ -42,7 +42,7 @@ use wire::{listen::descriptors, task::spawn_blocking};
 
 use self::arriving::{ARRIVING_MAX, WholePart};
 pub use self::arriving::{NotStored, WRITE_DEADLINE};
-pub use self::aside::id_aside;
+pub use self::aside::{id_aside, is_of_file_manager};
 use self::mark::{prepare, read_mark};
 use self::room::FULL_AFTER_FAILED_WRITE;
 pub use self::syncing::sync_whole_disk;

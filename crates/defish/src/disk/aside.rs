@@ -31,11 +31,13 @@ impl Disk {
         Ok(())
     }
 
-    /// Whether anything may be in `aside`. This reads only the first name.
+    /// Whether any part may be in `aside`. This reads only the first names.
     pub fn has_aside(&self) -> bool {
         let aside = self.folder.join("aside");
         match fs::read_dir(&aside) {
-            Ok(mut names) => names.next().is_some(),
+            Ok(mut files) => {
+                files.any(|it| !it.is_ok_and(|it| is_of_file_manager(&it.file_name())))
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => false,
             Err(error) => {
                 self.log_failure("read", &aside, &error);
@@ -107,6 +109,21 @@ pub fn sync_names(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Whether a desktop or a NAS makes this name in every folder that it shows. Any other name may be that of parts which a person has saved.
+pub fn is_of_file_manager(name: &OsStr) -> bool {
+    const NAMES: [&str; 7] = [
+        ".DS_Store",
+        ".AppleDouble",
+        ".directory",
+        ".@__thumb",
+        "@eaDir",
+        "Thumbs.db",
+        "desktop.ini",
+    ];
+    // macOS keeps the attributes of the file `NAME` in `._NAME`.
+    name.as_encoded_bytes().starts_with(b"._") || NAMES.iter().any(|it| name == *it)
+}
+
 /// The id of a part in `aside`, whose name may end with plus signs: see [`move_aside`].
 pub fn id_aside(name: &OsStr) -> Option<u64> {
     id_of(name.to_str()?.trim_end_matches('+').as_ref())
@@ -122,6 +139,20 @@ mod tests {
     use super::*;
     use crate::disk::prepare;
     use crate::disk::tests::{label, store};
+
+    #[test]
+    fn what_a_file_manager_leaves_does_not_lie_aside() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Disk::open(folder.path()).unwrap();
+        let has_aside_with = |name| {
+            fs::create_dir(folder.path().join("aside").join(name)).unwrap();
+            disk.has_aside()
+        };
+        assert_eq!(
+            ["@eaDir", "._x", "saved"].map(has_aside_with),
+            [false, false, true]
+        );
+    }
 
     #[tokio::test]
     async fn no_part_replaces_another_that_lies_aside() {

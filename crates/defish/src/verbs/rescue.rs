@@ -288,6 +288,18 @@ mod tests {
     }
 
     #[test]
+    fn what_a_file_manager_leaves_is_not_taken_for_a_part() {
+        let folder = Folder::new();
+        folder.store("parts/1", "cat", "meow", Label::default());
+        fs::write(folder.path("parts/.DS_Store"), "icons").unwrap();
+        fs::create_dir(folder.path("aside/@eaDir")).unwrap();
+        folder.rescue().unwrap();
+        assert_eq!(folder.names_in(""), ["b"]);
+        fs::create_dir(folder.path("aside/saved")).unwrap();
+        assert!(folder.rescue().is_err(), "it may hold parts");
+    }
+
+    #[test]
     fn a_file_with_a_gap_or_with_damage_does_not_get_its_name() {
         let folder = Folder::new();
         folder.store("parts/2", "cat", "two ", dated(0, 9, 2));

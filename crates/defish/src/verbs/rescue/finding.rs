@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::joining::{Part, Parts, blocks};
 use super::say;
-use crate::disk::id_aside;
+use crate::disk::{id_aside, is_of_file_manager};
 use crate::label::{Label, RENAMED, label_of};
 
 /// Files by bucket and name. One name can have several versions, each with its id. The newest is the last.
@@ -44,7 +44,9 @@ pub fn find_copies(
         let listed = fs::read_dir(&folder).and_then(|entries| {
             for entry in entries {
                 let path = entry?.path();
-                copies.push((id_of(&path), path));
+                if !path.file_name().is_some_and(is_of_file_manager) {
+                    copies.push((id_of(&path), path));
+                }
             }
             Ok(())
         });
