@@ -35,7 +35,7 @@ pub use aside::{move_aside, remove_older_aside};
 pub use file_system::{FUSE, warning_about_file_system};
 pub use markers::may_exist;
 pub use open::may_be_open;
-pub use private::{create_only_private_files, keep_private};
+pub use private::{create_only_private_files, keep_private, with_advice_on_owner};
 pub use problem::{ConfigErrors, Problem};
 pub use settings::{Config, KEYS, Key};
 pub use sources::CONFIG_FILE_BYTES_MAX;

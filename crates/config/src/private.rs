@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use rustix::fs::Mode;
+use rustix::io::Errno;
 
 use crate::aside::{BEING_REMOVED, is_aside};
 
@@ -49,6 +50,19 @@ pub fn keep_private(data_dir: &Path) -> io::Result<Option<String>> {
         io::ErrorKind::PermissionDenied => Err(error),
         _ => Ok(None),
     })
+}
+
+/// The last message of a daemon. If its `error` is about a file of `data_dir` that it may not use, this adds what to do.
+pub fn with_advice_on_owner(error: String, data_dir: &Path) -> String {
+    let data = data_dir.display().to_string();
+    if !error.contains(&data) || !error.contains(&io::Error::from(Errno::ACCESS).to_string()) {
+        return error;
+    }
+    format!(
+        "{error}. This process runs as user {}, who must own all files of the node in {data}. After a start as another user, as with \
+         sudo, or on a new disk, use `chown -R`",
+        rustix::process::geteuid().as_raw()
+    )
 }
 
 fn close_data_dir(data_dir: &Path) -> io::Result<Option<String>> {
@@ -128,6 +142,20 @@ mod tests {
 
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
+    #[test]
+    fn only_a_refused_file_of_the_node_brings_advice_on_its_owner() {
+        let is_advised = |(path, error): (&str, Errno)| {
+            let error = format!("cannot open {path}: {}", io::Error::from(error));
+            with_advice_on_owner(error, "/data".as_ref()).contains("chown -R")
+        };
+        let errors = [
+            ("/data/raft", Errno::ACCESS),
+            ("/data/raft", Errno::IO),
+            ("port 80", Errno::ACCESS),
+        ];
+        assert_eq!(errors.map(is_advised), [true, false, false]);
     }
 
     #[test]

@@ -90,5 +90,7 @@ fn run(line: CommandLine) -> anyhow::Result<()> {
     }
     let replace_after = line.replace_after.map(Duration::from_secs);
     let pace = replace_after.map_or_else(Pace::default, Pace::replacing_after);
-    serve::run(config, pace).map_err(|error| anyhow!("[DEFISH] {error:#}"))
+    let data_dir = config.data_dir.clone();
+    let advised = |error| config::with_advice_on_owner(error, &data_dir);
+    serve::run(config, pace).map_err(|error| anyhow!(advised(format!("[DEFISH] {error:#}"))))
 }

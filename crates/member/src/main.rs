@@ -26,7 +26,8 @@ fn main() -> ExitCode {
             let _ = writeln!(io::stdout(), "{}", config.describe());
             return Ok(());
         }
-        run(&config).map_err(|error| (1, format!("member: {error:#}")))
+        let advised = |error| config::with_advice_on_owner(error, &config.data_dir);
+        run(&config).map_err(|error| (1, advised(format!("member: {error:#}"))))
     })
 }
 

@@ -52,7 +52,8 @@ fn main() -> ExitCode {
             let _ = writeln!(io::stdout(), "{}", config.describe());
             return Ok(());
         }
-        run(config)
+        let data_dir = config.data_dir.clone();
+        run(config).map_err(|(code, error)| (code, config::with_advice_on_owner(error, &data_dir)))
     })
 }
 

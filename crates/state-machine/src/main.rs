@@ -53,7 +53,8 @@ fn main() -> ExitCode {
             let _ = writeln!(io::stdout(), "{}", config.describe());
             return Ok(());
         }
-        start(&config, verb).map_err(|error| (FAILED, format!("[STATEMACHINE] {error:#}")))
+        let advised = |error| config::with_advice_on_owner(error, &config.data_dir);
+        start(&config, verb).map_err(|error| (FAILED, advised(format!("[STATEMACHINE] {error:#}"))))
     })
 }
 
