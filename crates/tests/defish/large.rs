@@ -96,7 +96,9 @@ fn an_upload_that_fails_leaves_nothing() {
     let refused = files.run(1, &put_new);
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        said.contains("nothing was stored") && said.contains("PreconditionFailed"),
+        ["exists already", "nothing was stored", "PreconditionFailed"]
+            .iter()
+            .all(|it| said.contains(it)),
         "{said}"
     );
     assert_eq!((refused.status.code(), open_uploads(&files)), (Some(1), 0));

@@ -338,6 +338,8 @@ fn folders_are_listed_and_stand_for_the_name_of_a_file() {
     assert_eq!(std::fs::read(&here).unwrap(), b"meow");
     let refused = files.run(1, &["get", "photos/it's a cat", &files.file("missing/")]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("make it first"));
+    let refused = files.run(1, &["put", &files.file(""), "photos/all"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--recursive"));
     // As /dev/stdout, which must not be replaced.
     let link = files.file("stdout");
     std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();

@@ -63,6 +63,21 @@ fn own_name(local: &Path) -> Option<&str> {
 impl Put {
     /// Uploads the file. If `remote` ends with a slash, the name of the local file is appended.
     pub async fn run(self) -> Result<()> {
+        let advice = "use `aws s3 cp --recursive`, or send the output of `tar`";
+        ensure!(
+            !self.local.is_dir(),
+            "{:?} is a folder, and nothing was stored: {advice}",
+            self.local
+        );
+        self.upload().await.map_err(|error| {
+            match format!("{error:#}").ends_with("(PreconditionFailed)") {
+                true => error.context("the name exists already, and --new replaces no file"),
+                false => error,
+            }
+        })
+    }
+
+    async fn upload(&self) -> Result<()> {
         let s3 = &self.s3.clone().open()?;
         let mut remote = self.remote.clone();
         // People write `photos/.` for a folder, as they do with `cp`.

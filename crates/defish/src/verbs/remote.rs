@@ -34,9 +34,9 @@ pub const SILENCE: Duration = Duration::from_secs(120);
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// What it means that no connection was made, or that TLS has failed at its beginning.
-const NOT_CONNECTED: &str = ", and the request was not sent. AWS_ENDPOINT_URL must name a node that runs. Write https:// only for a \
-    secure cluster. Then use a name or address that is in the node's certificate, and let AWS_CA_BUNDLE name its authority.crt \
-    (behind a proxy: the authority of the proxy). The cause";
+const NOT_CONNECTED: &str = ", and the request was not sent. AWS_ENDPOINT_URL must name a node that runs, and its port 6006. Write \
+    https:// only for a secure cluster. Then use a name or address that is in the node's certificate, and let AWS_CA_BUNDLE name its \
+    authority.crt (behind a proxy: the authority of the proxy). The cause";
 
 /// Where S3 is, and who asks. The variables are those of other clients of S3.
 #[derive(Debug, Clone, Args)]
