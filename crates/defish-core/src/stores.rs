@@ -36,7 +36,10 @@ const NEWER_IDS_SKIPPED: u32 = 1011;
 
 /// From this version on, that leap has a random length.
 const RANDOM_LEAP: u32 = 1012;
-const _: () = assert!(RANDOM_LEAP <= crate::VERSION);
+
+/// From this version on, the index records [`Store::missing_since`].
+const MISSING_DATED: u32 = 1012;
+const _: () = assert!(MISSING_DATED <= crate::VERSION);
 
 /// A higher id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
 const ID_ON_DISK_MAX: u64 = 1 << 52;
@@ -202,6 +205,13 @@ impl Transaction<'_> {
         // Whether the store has compared its whole disk with the index since it started.
         store.compared = report.compared;
         // The stores that it cannot reach, and the time at which it will begin to replace their copies.
+        if store.missing != report.missing && self.version >= MISSING_DATED {
+            store.missing_since = if report.missing.is_empty() {
+                0
+            } else {
+                self.date
+            };
+        }
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);
         store.failing = report.failing && self.version >= FAILURES_RECORDED;

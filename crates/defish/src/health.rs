@@ -9,10 +9,10 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIE
 use defish_core::model::{self, Part, Question, Store, Stores, UploadPart};
 use serde::Serialize;
 
-pub use self::warnings::{DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
 use self::warnings::{
-    FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
+    CUT_OFF, FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
 };
+pub use self::warnings::{DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
 use crate::index::{IndexClient, IndexResult};
 
 /// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
@@ -92,9 +92,13 @@ impl Health {
     /// it could not reach (`missing`). `copies_short` in the result counts the copies that are missing or unreachable.
     fn at(now: u64, index: &model::Index, stores: &[Store]) -> Health {
         let stores = &without_future_dates(stores, now * 1000);
-        // A report is trusted unless it is old, or a later one calls its sender unreachable. A store is *away* if most trusted reports
-        // of the others miss it.
-        let trusted_reports = witnesses(stores, index.first);
+        // A report is trusted unless its sender is cut off, it is old, or a later one calls its sender unreachable. A store is *away* if
+        // most trusted reports of the others miss it.
+        let (cut_off, connected): (Vec<_>, Vec<_>) = stores
+            .iter()
+            .cloned()
+            .partition(|it| is_cut_off(it, stores, index.first));
+        let trusted_reports = witnesses(&connected, index.first);
         let row = |store| StoreHealth::new(store, index, &trusted_reports);
         let store_rows = Vec::from_iter(stores.iter().map(row));
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
@@ -108,6 +112,14 @@ impl Health {
             0 | 1 => Vec::new(),
             _ => firewall_warnings(&trusted_reports, &store_rows),
         };
+        let only_answers =
+            |row: &&StoreHealth| !row.is_away && cut_off.iter().any(|it| it.id == row.store);
+        warnings.extend(
+            store_rows
+                .iter()
+                .filter(only_answers)
+                .map(|it| format!("{} {CUT_OFF}", it.node)),
+        );
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
@@ -308,6 +320,33 @@ fn without_future_dates(stores: &[Store], now_ms: u64) -> Vec<Store> {
 fn disk_percent(store: &Store) -> u64 {
     let used = u128::from(store.bytes.saturating_sub(store.free));
     (used * 100 / u128::from(store.bytes.max(1))) as u64
+}
+
+/// Whether `store` misses all others, although one of them has reported since then, and reaches somebody else. Then the fault is probably
+/// that of its own firewall, and its report must not make the others look dead.
+fn is_cut_off(store: &Store, stores: &[Store], first_id: u64) -> bool {
+    let others = |id| {
+        stores
+            .iter()
+            .filter(move |it| it.id != id && it.start >= first_id)
+    };
+    let misses_all = |it: &Store| others(it.id).all(|other| it.missing.contains(&other.id));
+    let since = match store.missing_since {
+        // The date of the log may have been set back.
+        1.. => store.missing_since.min(store.heard),
+        0 => store.heard,
+    };
+    // A start changes `heard`, too, and says nothing about the network.
+    let is_well = |it: &Store| {
+        it.turn > 0
+            && it.heard > since
+            && !has_stopped_reporting(it, store.heard)
+            && !misses_all(it)
+    };
+    store.start >= first_id
+        && others(store.id).count() > 1
+        && misses_all(store)
+        && others(store.id).any(is_well)
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
@@ -551,6 +590,42 @@ mod tests {
         stores[0].missing.push(5);
         let look = Health::at(0, &index, &stores).look.concat();
         assert!(!look.contains("open port"), "{look}");
+    }
+
+    #[test]
+    fn a_store_that_reaches_nobody_is_blamed_whoever_has_reported_last() {
+        let held = index(&[(1, 5), (2, 5), (3, 5)]);
+        let look = |heard: [u64; 3], turn, missed_by_others: &[u64]| {
+            let mut stores = [
+                store(1, missed_by_others, 0),
+                store(2, missed_by_others, 0),
+                store(3, &[1, 2], 0),
+            ];
+            for (store, heard) in stores.iter_mut().zip(heard) {
+                (store.heard, store.turn, store.missing_since) = (heard, turn, 10);
+            }
+            Health::at(0, &held, &stores).look.concat()
+        };
+        for heard in [[20, 30, 40], [20, 40, 30], [40, 30, 20], [5, 30, 40]] {
+            assert_eq!(look(heard, 1, &[]), format!("n3 {CUT_OFF}"), "{heard:?}");
+            let both_ways = look(heard, 1, &[3]);
+            assert!(
+                both_ways.starts_with("n3 does not answer") && !both_ways.contains("n1"),
+                "{both_ways}"
+            );
+        }
+        // The others may be dead: they have not reported since, have only started, or have stopped reporting.
+        for (heard, turn) in [
+            ([5, 6, 40], 1),
+            ([20, 30, 40], 0),
+            ([20, 30, 40 + REPORT_AGE_MAX_MS], 1),
+        ] {
+            assert!(look(heard, turn, &[]).contains(UNWRITABLE), "{heard:?}");
+        }
+        assert!(
+            look([20, 30, 40], 1, &[1, 2, 3]).contains(UNWRITABLE),
+            "nobody reaches anybody"
+        );
     }
 
     #[test]

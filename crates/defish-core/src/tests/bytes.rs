@@ -201,6 +201,7 @@ fn history() -> Vec<String> {
     uploads_of_removed_buckets(&mut log);
     newer_disks(&mut log);
     random_leaps(&mut log);
+    dates_of_missing(&mut log);
     log.lines
 }
 
@@ -321,6 +322,27 @@ fn random_leaps(log: &mut History) {
             crate::limits::LEAP + extra + crate::limits::TICKETS
         );
     }
+}
+
+/// From version 1012 on, the index records since when a store has missed the same stores.
+fn dates_of_missing(log: &mut History) {
+    let (mut report, by) = (Report::default(), started(log, 12));
+    let reports = [
+        (1011, &[1][..]),
+        (1012, &[1, 2]),
+        (1012, &[1, 2]),
+        (1012, &[]),
+    ];
+    let [old, first, again, none] = reports.map(|(version, missing)| {
+        log.version = Some(version);
+        (report.by, report.turn, report.missing) = (by, report.turn + 1, missing.to_vec());
+        log.order(0, Order::Report(report.clone()));
+        let record = records::get::<Store>(&log.state, &records::numbered(records::STORE, 12));
+        record.unwrap().unwrap()
+    });
+    let dates = [&old, &first, &again, &none].map(|it| it.missing_since);
+    assert!(first.heard < again.heard);
+    assert_eq!(dates, [0, first.heard, first.heard, 0]);
 }
 
 /// A bucket with an open upload is removed. From version 1010 on, the upload ends with it.

@@ -58,6 +58,10 @@ pub const REPLACED: &str = "a disk was emptied or replaced, and its copies are n
 pub const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \
     restart that node, or wait an hour";
 
+/// The warning about a store that answers the others, and cannot call them.
+pub const CUT_OFF: &str = "cannot reach the others, so uploads and downloads through it can fail. If this lasts, open port 6006 between all \
+    nodes";
+
 /// The warning after [`SILENCE_MAX_MS`].
 const SILENT: &str =
     "has not reported for an hour, and repairs nothing: read its log, and check the clocks";
