@@ -26,7 +26,7 @@ use crate::failure::{CallFailure, answer_or_failure};
 use crate::first_contact::{STATUS_DEADLINE, ask_for_status, cluster_of};
 use crate::names::{address_of, display_name, is_called};
 use crate::retry::{PAUSE_MIN, Round, back_off};
-use crate::verdict::{best_view, is_in_doubt, lagging_voters, leads, nodes_in};
+use crate::verdict::{best_view, is_in_doubt, lagging_members, leads, nodes_in};
 
 /// A node has at least so long to accept the connection of a survey. A request needs only the nearest node, but a survey needs all, and
 /// the nodes of a cluster give each other the same time.
@@ -38,7 +38,7 @@ const LEADER_PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait before the leader is asked again whether it has heard a node.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
 
-/// A voter that lacks entries, and stores none of them for so long, counts as one that stores nothing. The slowest disks that
+/// A member that lacks entries, and stores none of them for so long, counts as one that stores nothing. The slowest disks that
 /// are of any use take less for a write.
 const STORING_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -48,7 +48,7 @@ struct Answers {
     answers: Vec<(SocketAddr, StatusReply)>,
     unanswered: BTreeMap<SocketAddr, CallFailure>,
     unresolved: Vec<String>,
-    /// See [`Answers::find_idle_voters`].
+    /// See [`Answers::find_idle_members`].
     idle: BTreeSet<Bytes>,
 }
 
@@ -74,7 +74,7 @@ impl Client {
         let mut found = self.survey(ROUNDS_MAX, deadline).await?;
         let connector = &self.shared.connections.connector();
         found.await_fresh_contacts(connector, deadline).await;
-        found.find_idle_voters(connector, deadline).await;
+        found.find_idle_members(connector, deadline).await;
         let zone = |it: &StatusReply| Some((hex(&it.node.as_ref()?.node_id), printable(&it.zone)));
         let zones = found.all().filter(|it| !it.zone.is_empty());
         Ok((summary(&found), zones.filter_map(zone).collect()))
@@ -296,7 +296,7 @@ impl Client {
             answers,
             unanswered,
             unresolved: resolved.unresolved,
-            // The voters that store no entries. Only `status` fills this in, by `find_idle_voters`.
+            // The members that store no entries. Only `status` fills this in, by `find_idle_members`.
             idle: BTreeSet::new(),
         })
     }
@@ -340,18 +340,18 @@ impl Answers {
         }
     }
 
-    /// Finds the *idle* voters, and stores their ids in `self.idle`: voters that answer the leader but append no entries, for
-    /// example because their disk is full. It starts with the voters whose match index is below the leader's last index, and
-    /// polls the leader for [`STORING_PATIENCE`]. A voter whose match index does not grow in that time is idle. If the deadline
+    /// Finds the *idle* members, and stores their ids in `self.idle`: members that answer the leader but append no entries, for
+    /// example because their disk is full. It starts with the members whose match index is below the leader's last index, and
+    /// polls the leader for [`STORING_PATIENCE`]. A member whose match index does not grow in that time is idle. If the deadline
     /// comes first, or the leader fails or changes, nothing is stored.
-    async fn find_idle_voters(&mut self, connector: &Connector, deadline: Instant) {
+    async fn find_idle_members(&mut self, connector: &Connector, deadline: Instant) {
         let (since, refused) = (Instant::now(), self.refused());
         let Some((address, leader)) = self.leader() else {
             return;
         };
-        // Maps each lagging voter to its match index. Nodes that refused this client's connection are left out: they are probably
+        // Maps each lagging member to its match index. Nodes that refused this client's connection are left out: they are probably
         // dead.
-        let mut idle = lagging_voters(leader, &refused);
+        let mut idle = lagging_members(leader, &refused);
         while !idle.is_empty() && since.elapsed() < STORING_PATIENCE {
             if Instant::now() + RECHECK_PAUSE >= deadline {
                 return;

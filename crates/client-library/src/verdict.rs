@@ -81,7 +81,7 @@ pub struct ClusterHealth {
     pub may_be_lost: usize,
     /// What is wrong, the worst first.
     pub troubles: Vec<Trouble>,
-    /// Members that do not answer and have no vote, and how to take them out. They are no reason to look at once.
+    /// Members that have no vote, and do not answer or store no entries, and what to do. They are no reason to look at once.
     pub remains: Vec<Trouble>,
 }
 
@@ -93,7 +93,7 @@ pub type Verdict = ClusterHealth;
 pub struct Seen {
     /// The addresses at which a machine answered that no process listens there.
     pub refused: BTreeSet<SocketAddr>,
-    /// The ids of voters that lack entries of the leader, and store none.
+    /// The ids of members that lack entries of the leader, and store none.
     pub idle: BTreeSet<Bytes>,
 }
 
@@ -215,7 +215,8 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     if voters == 0 {
         troubles.push(rated(State::Look, "no voter is known", "ask another node"));
     }
-    let (missing, missing_learners) = cluster.missing_nodes();
+    let (missing, mut remains) = cluster.missing_nodes();
+    remains.extend(cluster.idle_learners());
     troubles.extend(missing);
     troubles.extend(cluster.last_node());
     // Voters that are alive but append no entries, for example because of a full disk.
@@ -226,7 +227,7 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
     troubles.extend(cluster.duplicate_names());
     // Also those of other clusters: after a recovery, the alarm of an old node says what to do with it.
     troubles.extend(answers.iter().flat_map(|answer| alarms_of(answer)));
-    let mut health = health_from(troubles, voters, cluster.living(), missing_learners);
+    let mut health = health_from(troubles, voters, cluster.living(), remains);
     // While the voters change, both the old and the new ones need a majority, and the answer does not say who is in which set.
     if view.joint {
         health.may_be_lost = 0;
@@ -235,8 +236,8 @@ pub fn judge(answers: &[&StatusReply], seen_by_client: &Seen) -> ClusterHealth {
 }
 
 /// Builds the health summary of a cluster from its problems (`troubles`). The worst problem decides the state and is listed
-/// first. Duplicates are removed. `living` is how many of the `voters` work. `remains` are remarks about learners that do not
-/// answer; they do not change the state.
+/// first. Duplicates are removed. `living` is how many of the `voters` work. `remains` are remarks about
+/// learners; they do not change the state.
 fn health_from(
     mut troubles: Vec<RatedTrouble>,
     voters: usize,
@@ -299,7 +300,7 @@ impl<'a> ClusterView<'a> {
                 lives: lives(node, status, view, answer.is_some(), seems_gone),
                 // The node runs, but says that it stays out of Raft, for example because its log is lost.
                 takes_no_part: answer.is_some_and(|answer| answer.takes_no_part),
-                // The node is a lagging voter that appends no entries, for example because its disk is full.
+                // The node is a lagging member that appends no entries, for example because its disk is full.
                 is_idle: seen.idle.contains(&node.node_id),
             })
         };
@@ -336,6 +337,30 @@ impl<'a> ClusterView<'a> {
         let advice = "look at its alarms and its log, and at those of the leader. Its disk may be full. If streams time out \
                       there, check the MTU. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
+    }
+
+    /// The same for members without a vote. No write needs them, and a new one looks like this while it fetches a snapshot.
+    fn idle_learners(&self) -> Option<Trouble> {
+        let is_idle = |it: &&NodeView| {
+            it.status.standing == "learner" && it.is_idle && it.lives && !it.takes_no_part
+        };
+        let names = Vec::from_iter(
+            self.nodes
+                .iter()
+                .filter(is_idle)
+                .map(|it| display_name(it.node)),
+        );
+        let verbs = if names.len() == 1 {
+            "has no vote, and stores"
+        } else {
+            "have no vote, and store"
+        };
+        let advice = "requests there can fail. That is normal while a node fetches a snapshot. Otherwise look at its log, and at that of \
+                      the leader. If streams time out there, check the MTU";
+        (!names.is_empty()).then(|| Trouble {
+            what: format!("{} {verbs} no new entries", listed(names)),
+            advice: advice.to_owned(),
+        })
     }
 
     /// Describes the members that are not alive, with advice for the operator. The first list has the problems that affect the
@@ -714,13 +739,13 @@ fn lives(
     !seems_gone && (has_answered || status.health == "alive")
 }
 
-/// The voters that the leader hears, and that lack entries of its log, each with the last index that it has stored.
-pub(crate) fn lagging_voters(
+/// The members that the leader hears, and that lack entries of its log, each with the last index that it has stored.
+pub(crate) fn lagging_members(
     leader: &StatusReply,
     refused: &BTreeSet<SocketAddr>,
 ) -> BTreeMap<Bytes, u64> {
-    let voters = leader.nodes.iter().filter(|it| it.standing == "voter");
-    let heard = voters.filter(|it| !it.is_unheard && it.contact_ms_ago < CONTACT_MAX_MS);
+    let members = leader.nodes.iter().filter(|it| is_member(it));
+    let heard = members.filter(|it| !it.is_unheard && it.contact_ms_ago < CONTACT_MAX_MS);
     let behind = heard.filter(|it| it.match_index < leader.last_index);
     let laggards = behind.filter_map(|it| Some((it.node.as_ref()?, it.match_index)));
     laggards
@@ -1239,6 +1264,27 @@ mod tests {
             remains.to_string().ends_with("raft-client leave n4"),
             "{remains}"
         );
+    }
+
+    #[test]
+    fn a_node_without_a_vote_that_stores_nothing_is_no_reason_to_look_and_is_named() {
+        let mut answers = cluster(4);
+        for answer in &mut answers {
+            answer.last_index = 9;
+            answer.nodes.iter_mut().for_each(|it| it.match_index = 9);
+            (answer.nodes[3].standing, answer.nodes[3].match_index) = ("learner".to_owned(), 8);
+        }
+        let leader = best_view(&answers).unwrap();
+        let seen = Seen {
+            idle: lagging_members(leader, &BTreeSet::new())
+                .into_keys()
+                .collect(),
+            ..Seen::default()
+        };
+        let verdict = judge(&answers.iter().collect::<Vec<_>>(), &seen);
+        assert_eq!(verdict.state, State::Ok, "{verdict}");
+        let remains = Vec::from_iter(verdict.remains.iter().map(|it| &it.what));
+        assert_eq!(remains, ["n4 has no vote, and stores no new entries"]);
     }
 
     #[test]

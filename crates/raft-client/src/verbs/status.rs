@@ -111,9 +111,9 @@ fn table(report: &Report) -> String {
     for alarm in &survey.alarms {
         let _ = writeln!(text, "[ALARM] {alarm}");
     }
-    // Learners that do not answer. They are no alarm, because no majority needs them.
-    for missing_learner in &survey.verdict.remains {
-        let _ = writeln!(text, "{missing_learner}.");
+    // Learners that do not answer, or store nothing. They are no alarm, because no majority needs them.
+    for remark in &survey.verdict.remains {
+        let _ = writeln!(text, "{remark}.");
     }
     let _ = writeln!(text, "{}", survey.verdict);
     text
