@@ -188,7 +188,8 @@ pub enum DecodeError {
     /// A member of a secure cluster believes only what is sealed.
     #[error(
         "it is not sealed with the key of this cluster. If one of your nodes goes on with that, copy secure/authority.pem of \
-         another one to it, or upgrade it. Do not give that file to a node of another cluster"
+         another one to it, or upgrade it. Then restart it. Do not give that file to a node of another cluster. If you have made a new \
+         authority, copy only the new file"
     )]
     Unsealed,
     /// A version that this program does not speak.
