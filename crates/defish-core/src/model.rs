@@ -181,7 +181,7 @@ messages! {
         failing: bool = [bool, tag = "16"],
         /// Its folder `aside` is not empty, or a part has yet to be moved there. Always false before version 1009.
         has_aside: bool = [bool, tag = "17"],
-        /// Set by the log: the date of the first report with the present list `missing`. 0 if that is empty, or is from before version 1012.
+        /// Set by the log: the date of the first report with the present list `missing`. 0 if that is empty, and before version 1012.
         missing_since: u64 = [uint64, tag = "18"],
     }
 

@@ -2,7 +2,7 @@
 
 use state_machine_sdk::StorageError;
 
-use crate::limits::{COPIES, LEAP, LEAST_COPIES, RECORDS, TICKETS, check_most};
+use crate::limits::{COPIES, ID_ON_DISK_MAX, LEAP, LEAST_COPIES, RECORDS, TICKETS, check_most};
 use crate::model::{
     DONE, Going, Holder, IndexResult, NO_SUCH_STORE, Part, Reply, Report, Started, Store,
     StoreGoes, StoreStarted, Take,
@@ -40,9 +40,6 @@ const RANDOM_LEAP: u32 = 1012;
 /// From this version on, the index records [`Store::missing_since`].
 const MISSING_DATED: u32 = 1012;
 const _: () = assert!(MISSING_DATED <= crate::VERSION);
-
-/// A higher id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
-const ID_ON_DISK_MAX: u64 = 1 << 52;
 
 /// The index keeps at most this many ranges of skipped ids, and forgets the oldest.
 const SKIPPED_RANGES_MAX: usize = 64;
@@ -205,12 +202,12 @@ impl Transaction<'_> {
         // Whether the store has compared its whole disk with the index since it started.
         store.compared = report.compared;
         // The stores that it cannot reach, and the time at which it will begin to replace their copies.
-        if store.missing != report.missing && self.version >= MISSING_DATED {
-            store.missing_since = if report.missing.is_empty() {
-                0
-            } else {
-                self.date
-            };
+        if report.missing.is_empty() {
+            store.missing_since = 0;
+        } else if (store.missing != report.missing || store.missing_since == 0)
+            && self.version >= MISSING_DATED
+        {
+            store.missing_since = self.date;
         }
         store.missing = report.missing;
         store.repair = self.date.saturating_add(report.repair_in);

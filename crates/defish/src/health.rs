@@ -9,14 +9,17 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIE
 use defish_core::model::{self, Part, Question, Store, Stores, UploadPart};
 use serde::Serialize;
 
+pub use self::warnings::{CUT_OFF, DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
 use self::warnings::{
-    CUT_OFF, FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
+    FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
 };
-pub use self::warnings::{DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
 use crate::index::{IndexClient, IndexResult};
 
 /// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
 const CLOCK_ERROR_MAX_MS: u64 = 15 * 60 * 1000;
+
+/// For so long a report shows that its store lives, although another one misses it. A store reports once in a minute.
+const SIGN_OF_LIFE_MS: u64 = 90 * 1000;
 
 /// All of it.
 #[derive(Debug, Serialize)]
@@ -94,7 +97,7 @@ impl Health {
         let stores = &without_future_dates(stores, now * 1000);
         // A report is trusted unless its sender is cut off, it is old, or a later one calls its sender unreachable. A store is *away* if
         // most trusted reports of the others miss it.
-        let (cut_off, connected): (Vec<_>, Vec<_>) = stores
+        let (mut cut_off, connected): (Vec<_>, Vec<_>) = stores
             .iter()
             .cloned()
             .partition(|it| is_cut_off(it, stores, index.first));
@@ -112,14 +115,9 @@ impl Health {
             0 | 1 => Vec::new(),
             _ => firewall_warnings(&trusted_reports, &store_rows),
         };
-        let only_answers =
-            |row: &&StoreHealth| !row.is_away && cut_off.iter().any(|it| it.id == row.store);
-        warnings.extend(
-            store_rows
-                .iter()
-                .filter(only_answers)
-                .map(|it| format!("{} {CUT_OFF}", it.node)),
-        );
+        // One that the others miss, too, is away, and gets that warning.
+        cut_off.retain(|it| !is_away(it.id, &trusted_reports));
+        warnings.extend(cut_off.iter().map(|it| format!("{} {CUT_OFF}", it.node)));
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
@@ -175,9 +173,10 @@ impl Health {
         let first_repair_ms = first_repair_ms(&trusted_reports, &store_rows).unwrap_or(0);
         let repair_begins_s = (first_repair_ms / 1000).saturating_sub(present / 1000);
         let takers = with_room(FULL_FOR_REPAIR);
+        let is_held_up = !failing.is_empty() || !cut_off.is_empty() || is_any_late;
         let whole_in_s = match copies_short {
             0 => Some(0),
-            _ if !is_repairable || !failing.is_empty() || is_any_late || takers < COPIES => None,
+            _ if !is_repairable || is_held_up || takers < COPIES => None,
             short => Some(repair_begins_s + repair_seconds(index, short, takers)),
         };
         Health {
@@ -322,31 +321,24 @@ fn disk_percent(store: &Store) -> u64 {
     (used * 100 / u128::from(store.bytes.max(1))) as u64
 }
 
-/// Whether `store` misses all others, although one of them has reported since then, and reaches somebody else. Then the fault is probably
-/// that of its own firewall, and its report must not make the others look dead.
+/// Whether `store` misses all others, although one of them has reported since then, and reaches a third one. Then the fault is probably
+/// in the firewall of `store`, and its report must not make the others look dead.
 fn is_cut_off(store: &Store, stores: &[Store], first_id: u64) -> bool {
-    let others = |id| {
-        stores
-            .iter()
-            .filter(move |it| it.id != id && it.start >= first_id)
-    };
-    let misses_all = |it: &Store| others(it.id).all(|other| it.missing.contains(&other.id));
+    let is_other = |it: &&Store| it.id != store.id && it.start >= first_id;
+    let others = || stores.iter().filter(is_other);
     let since = match store.missing_since {
-        // The date of the log may have been set back.
-        1.. => store.missing_since.min(store.heard),
         0 => store.heard,
+        // The date of the log may have been set back.
+        since => since.min(store.heard),
     };
+    let since = since.max(store.heard.saturating_sub(SIGN_OF_LIFE_MS));
     // A start changes `heard`, too, and says nothing about the network.
-    let is_well = |it: &Store| {
-        it.turn > 0
-            && it.heard > since
-            && !has_stopped_reporting(it, store.heard)
-            && !misses_all(it)
-    };
+    let has_reported = |it: &&Store| it.turn > 0 && it.heard > since;
+    let reaches_third =
+        |it: &Store| others().any(|third| third.id != it.id && !it.missing.contains(&third.id));
     store.start >= first_id
-        && others(store.id).count() > 1
-        && misses_all(store)
-        && others(store.id).any(is_well)
+        && others().all(|it| store.missing.contains(&it.id))
+        && others().filter(has_reported).any(reaches_third)
 }
 
 /// The stores whose reports count. What a store has reported before others missed it does not: it may have been cut off from all of them.
@@ -594,38 +586,46 @@ mod tests {
 
     #[test]
     fn a_store_that_reaches_nobody_is_blamed_whoever_has_reported_last() {
-        let held = index(&[(1, 5), (2, 5), (3, 5)]);
-        let look = |heard: [u64; 3], turn, missed_by_others: &[u64]| {
+        let mut held = index(&[(1, 5), (2, 5), (3, 4)]);
+        held.on_two = 1;
+        // The third store has missed the others since the date 10. `missing` is what they miss.
+        let health = |heard: [u64; 3], turn, missing: [&[u64]; 2]| {
             let mut stores = [
-                store(1, missed_by_others, 0),
-                store(2, missed_by_others, 0),
+                store(1, missing[0], 0),
+                store(2, missing[1], 0),
                 store(3, &[1, 2], 0),
             ];
             for (store, heard) in stores.iter_mut().zip(heard) {
                 (store.heard, store.turn, store.missing_since) = (heard, turn, 10);
             }
-            Health::at(0, &held, &stores).look.concat()
+            Health::at(0, &held, &stores)
         };
+        let none: [&[u64]; 2] = [&[], &[]];
         for heard in [[20, 30, 40], [20, 40, 30], [40, 30, 20], [5, 30, 40]] {
-            assert_eq!(look(heard, 1, &[]), format!("n3 {CUT_OFF}"), "{heard:?}");
-            let both_ways = look(heard, 1, &[3]);
+            let one_way = health(heard, 1, none);
+            assert_eq!(
+                (one_way.look.concat(), one_way.whole_in_s),
+                (format!("n3 {CUT_OFF}"), None)
+            );
+            let look = health(heard, 1, [&[3], &[3]]).look;
             assert!(
-                both_ways.starts_with("n3 does not answer") && !both_ways.contains("n1"),
-                "{both_ways}"
+                look.len() == 1 && look[0].starts_with("n3 does not answer"),
+                "{look:?}"
             );
         }
-        // The others may be dead: they have not reported since, have only started, or have stopped reporting.
-        for (heard, turn) in [
-            ([5, 6, 40], 1),
-            ([20, 30, 40], 0),
-            ([20, 30, 40 + REPORT_AGE_MAX_MS], 1),
+        for (why, heard, turn, missing) in [
+            ("the others have not reported since", [5, 6, 40], 1, none),
+            ("they have only started", [20, 30, 40], 0, none),
+            (
+                "they have stopped reporting",
+                [20, 30, 40 + SIGN_OF_LIFE_MS],
+                1,
+                none,
+            ),
+            ("they take no calls", [20, 30, 40], 1, [&[2], &[1]]),
         ] {
-            assert!(look(heard, turn, &[]).contains(UNWRITABLE), "{heard:?}");
+            assert!(health(heard, turn, missing).warns(UNWRITABLE), "{why}");
         }
-        assert!(
-            look([20, 30, 40], 1, &[1, 2, 3]).contains(UNWRITABLE),
-            "nobody reaches anybody"
-        );
     }
 
     #[test]

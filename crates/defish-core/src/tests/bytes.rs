@@ -328,7 +328,7 @@ fn random_leaps(log: &mut History) {
 fn dates_of_missing(log: &mut History) {
     let (mut report, by) = (Report::default(), started(log, 12));
     let reports = [
-        (1011, &[1][..]),
+        (1011, &[1, 2][..]),
         (1012, &[1, 2]),
         (1012, &[1, 2]),
         (1012, &[]),

@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
+use defish_core::limits::ID_ON_DISK_MAX;
 use defish_core::model::{MIXED, Started, may_have_parts_of};
 
 use super::Disk;
@@ -16,7 +17,10 @@ use crate::{hex, locked};
 impl Disk {
     /// The highest id in `parts`, or 0.
     fn newest_part(&self) -> u64 {
-        locked(&self.ids).keys().next_back().copied().unwrap_or(0)
+        let ids = locked(&self.ids);
+        ids.range(..ID_ON_DISK_MAX)
+            .next_back()
+            .map_or(0, |it| *it.0)
     }
 
     /// The highest id in `parts` or `aside` that `cluster` may have given, or 0. A store can serve without `aside`, so an error there is
@@ -29,6 +33,7 @@ impl Disk {
         aside
             .iter()
             .map(|it| it.0)
+            .filter(|id| *id < ID_ON_DISK_MAX)
             .fold(self.newest_part(), u64::max)
     }
 
@@ -161,6 +166,20 @@ mod tests {
             [new.highest_id(&new.cluster), new.highest_id(b"other")],
             [1, 0]
         );
+    }
+
+    #[test]
+    fn a_stray_name_does_not_hide_the_highest_id() {
+        let folder = tempfile::tempdir().unwrap();
+        drop(Disk::open(folder.path()).unwrap());
+        for name in [
+            "parts/0000000000000007",
+            "parts/ffffffffffffffff",
+            "aside/20270110120000",
+        ] {
+            fs::write(folder.path().join(name), "").unwrap();
+        }
+        assert_eq!(Disk::open(folder.path()).unwrap().highest_id(b"any"), 7);
     }
 
     fn started_in(cluster: &[u8]) -> Started {
