@@ -355,8 +355,8 @@ impl<'a> ClusterView<'a> {
         } else {
             "have no vote, and store"
         };
-        let advice = "requests there can fail. That is normal while a node fetches a snapshot. Otherwise look at its log, and at that of \
-                      the leader. If streams time out there, check the MTU";
+        let advice = "that is normal while a node fetches a snapshot. Otherwise look at its log, and at that of the leader. If streams \
+                      time out there, check the MTU. Meanwhile, requests to such a node can fail";
         (!names.is_empty()).then(|| Trouble {
             what: format!("{} {verbs} no new entries", listed(names)),
             advice: advice.to_owned(),

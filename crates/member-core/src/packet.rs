@@ -187,9 +187,8 @@ pub enum DecodeError {
     Sealed,
     /// A member of a secure cluster believes only what is sealed.
     #[error(
-        "it is not sealed with the key of this cluster. If one of your nodes goes on with that, copy secure/authority.pem of \
-         another one to it, or upgrade it. Then restart it. Do not give that file to a node of another cluster. If you have made a new \
-         authority, copy only the new file"
+        "it is not sealed with the key of this cluster. If one of your nodes keeps sending such datagrams, upgrade it, or copy the newest \
+         secure/authority.pem to the node that lacks it, and restart that node. Do not give that file to a node of another cluster"
     )]
     Unsealed,
     /// A version that this program does not speak.

@@ -705,7 +705,8 @@ fn explained(error: io::Error) -> io::Error {
         // The arms above are our refusals of the node. An alert is the node's refusal of us. "Has ended" means "has expired".
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateExpired)) => {
             "the credential has ended, by the clock there. Make a new one (raft-client credentials create); or, if it \
-             should still be good, compare the clocks of the two machines. A node renews its own certificate by itself"
+             should still be good, compare the clocks of the two machines. In the log of a node, this is about its own certificate, \
+             which it renews by itself"
         }
         // Current nodes allow callers without a certificate, because a joining node has none. Older versions demand one.
         Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) => {
