@@ -142,7 +142,11 @@ fn a_signal_during_the_abort_of_an_upload_stops_a_loop_of_the_shell() {
         let lines = request.by_ref().lines().map(Result::unwrap);
         let head = Vec::from_iter(lines.take_while(|it| !it.is_empty()));
         assert!(head[0].starts_with(method), "{head:?}");
-        let body_bytes = if method == "PUT" { PART } else { 0 };
+        // If a byte stayed unread, closing would reset the connection, and the client would send the request again.
+        let length = head
+            .iter()
+            .find_map(|it| it.strip_prefix("content-length: "));
+        let body_bytes = length.map_or(0, |it| it.parse().unwrap());
         request.read_exact(&mut vec![0; body_bytes]).unwrap();
         caller
     };
