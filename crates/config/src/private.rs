@@ -52,7 +52,7 @@ pub fn keep_private(data_dir: &Path) -> io::Result<Option<String>> {
     })
 }
 
-/// The last message of a daemon. If its `error` is about a file of `data_dir` that it may not use, this adds what to do.
+/// Returns the `error` with which a daemon ends. If that says "permission denied" for a file in `data_dir`, adds advice on `chown`.
 pub fn with_advice_on_owner(error: String, data_dir: &Path) -> String {
     let data = data_dir.display().to_string();
     if !error.contains(&data) || !error.contains(&io::Error::from(Errno::ACCESS).to_string()) {

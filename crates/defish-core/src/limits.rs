@@ -96,7 +96,7 @@ pub const DIGEST_BYTES: u64 = 256;
 /// The ids leap so far ahead when the state was restored from a backup, or set back. The lost log cannot have given so many.
 pub const LEAP: u64 = 1 << 40;
 
-/// From here on, an id on a disk is the name of a stray file. If the ids leapt past it, they could run out.
+/// A name on a disk with this id or a higher one is that of a stray file. If the ids leapt past it, they could run out.
 pub const ID_ON_DISK_MAX: u64 = 1 << 52;
 
 /// A store takes no copies of others when so many percent of its disk are used.

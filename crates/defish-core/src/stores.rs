@@ -34,7 +34,7 @@ const ASIDE_RECORDED: u32 = 1009;
 /// From this version on, the ids leap when a disk is newer than the log.
 const NEWER_IDS_SKIPPED: u32 = 1011;
 
-/// From this version on, that leap has a random length.
+/// From this version on, the leap of [`NEWER_IDS_SKIPPED`] has a random length.
 const RANDOM_LEAP: u32 = 1012;
 
 /// From this version on, the index records [`Store::missing_since`].

@@ -18,7 +18,7 @@ use crate::index::{IndexClient, IndexResult};
 /// The clock of this machine may be behind by so much. Beyond that, S3 refuses signatures, too.
 const CLOCK_ERROR_MAX_MS: u64 = 15 * 60 * 1000;
 
-/// For so long a report shows that its store lives, although another one misses it. A store reports once in a minute.
+/// How long a report proves that its sender lives, even if another store misses it. Each store reports once a minute.
 const SIGN_OF_LIFE_MS: u64 = 90 * 1000;
 
 /// All of it.
@@ -115,7 +115,7 @@ impl Health {
             0 | 1 => Vec::new(),
             _ => firewall_warnings(&trusted_reports, &store_rows),
         };
-        // One that the others miss, too, is away, and gets that warning.
+        // If the others miss a cut-off store, too, it is away, and gets the warning "does not answer" instead.
         cut_off.retain(|it| !is_away(it.id, &trusted_reports));
         warnings.extend(cut_off.iter().map(|it| format!("{} {CUT_OFF}", it.node)));
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));

@@ -39,7 +39,7 @@ fn ends_each_watch(node: &Fake) {
 async fn all_watches_of_a_client_begin_at_a_node_that_knows_a_leader() {
     let (cut_off, well) = (Fake::start().await, Fake::start().await);
     well.node.status.lock().unwrap().leader = Some(well.reference("leader"));
-    // The client waits only briefly after the first answer, so that must be the one which counts.
+    // The client waits only briefly after the first status that it gets. The delay makes sure that it has the one of `well`.
     let delay = Duration::from_millis(100);
     cut_off.node.status_delays.lock().unwrap().push_back(delay);
     let client = client(&[&cut_off, &well], 20_000);
