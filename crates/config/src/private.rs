@@ -120,7 +120,14 @@ fn is_open(metadata: &Metadata) -> bool {
 /// Leaves only the permissions of the owner.
 fn close(path: &Path, metadata: &Metadata) -> io::Result<()> {
     let mode = metadata.permissions().mode() & 0o700;
-    fs::set_permissions(path, Permissions::from_mode(mode))
+    let named = |error: io::Error| {
+        let sentence = format!(
+            "cannot change the permissions of {}: {error}",
+            path.display()
+        );
+        io::Error::new(error.kind(), sentence)
+    };
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(named)
 }
 
 #[cfg(test)]
@@ -204,6 +211,15 @@ mod tests {
             [mode(&file), mode(&link)]
         });
         assert_eq!(modes, [[0o755; 2], [0o700; 2]]);
+    }
+
+    #[test]
+    fn a_failure_names_the_file_and_keeps_its_kind() {
+        let data = tempfile::tempdir().unwrap();
+        let metadata = fs::metadata(data.path()).unwrap();
+        let error = close(&data.path().join("files"), &metadata).unwrap_err();
+        assert!(error.to_string().contains("/files: "), "{error}");
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
