@@ -685,7 +685,10 @@ fn explained(error: io::Error) -> io::Error {
         }
         Some(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "it belongs to another cluster: its certificate is of another authority",
+        )) => {
+            "it belongs to another cluster: its certificate is of another authority. If this cluster has changed its authority, \
+             a node with the old one needs the new secure/authority.pem, and a client needs a new credential"
+        }
         Some(rustls::Error::InvalidCertificate(
             CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
         )) => "it is no node: it shows the credential of a client",
