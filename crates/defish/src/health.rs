@@ -9,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR, FULL_FOR_UPLOADS, LEAST_COPIE
 use defish_core::model::{self, Part, Question, Store, Stores, UploadPart};
 use serde::Serialize;
 
-pub use self::warnings::{CUT_OFF, DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
+pub use self::warnings::{DAMAGED, NONE_STARTED, UNREADABLE, UNWRITABLE};
 use self::warnings::{
     FAILING, HAS_ASIDE, ONE_HOLDER, ONLY_ASIDE, REPLACED, UNKNOWN_PARTS, firewall_warnings,
 };
@@ -63,6 +63,9 @@ pub struct StoreHealth {
     pub disk_percent: u64,
     /// Its folder `aside` has files, which only a person deletes, or a file has yet to be moved there.
     pub has_aside: bool,
+    /// The others reach it, and it reaches none of them.
+    #[serde(skip)]
+    is_cut_off: bool,
     /// After a restore or recovery, it may not have moved all parts to `aside` that the log does not know.
     #[serde(skip)]
     may_have_unknown_parts: bool,
@@ -97,12 +100,10 @@ impl Health {
         let stores = &without_future_dates(stores, now * 1000);
         // A report is trusted unless its sender is cut off, it is old, or a later one calls its sender unreachable. A store is *away* if
         // most trusted reports of the others miss it.
-        let (mut cut_off, connected): (Vec<_>, Vec<_>) = stores
-            .iter()
-            .cloned()
-            .partition(|it| is_cut_off(it, stores, index.first));
+        let mut connected = stores.clone();
+        connected.retain(|it| !is_cut_off(it, stores, index.first));
         let trusted_reports = witnesses(&connected, index.first);
-        let row = |store| StoreHealth::new(store, index, &trusted_reports);
+        let row = |store| StoreHealth::new(store, stores, index, &trusted_reports);
         let store_rows = Vec::from_iter(stores.iter().map(row));
         // `index.held` is the number of copies on each store. Copies on stores that are away or removed count as missing.
         let mut absent = index.held.clone();
@@ -115,9 +116,6 @@ impl Health {
             0 | 1 => Vec::new(),
             _ => firewall_warnings(&trusted_reports, &store_rows),
         };
-        // If the others miss a cut-off store, too, it is away, and gets the warning "does not answer" instead.
-        cut_off.retain(|it| !is_away(it.id, &trusted_reports));
-        warnings.extend(cut_off.iter().map(|it| format!("{} {CUT_OFF}", it.node)));
         warnings.extend(store_rows.iter().filter_map(|it| it.advice(&store_rows)));
         // All stores may be silent, and the clock of this machine may be behind.
         let present = stores.iter().map(|it| it.heard).fold(now * 1000, u64::max);
@@ -173,7 +171,8 @@ impl Health {
         let first_repair_ms = first_repair_ms(&trusted_reports, &store_rows).unwrap_or(0);
         let repair_begins_s = (first_repair_ms / 1000).saturating_sub(present / 1000);
         let takers = with_room(FULL_FOR_REPAIR);
-        let is_held_up = !failing.is_empty() || !cut_off.is_empty() || is_any_late;
+        let is_any_cut_off = store_rows.iter().any(|it| it.is_cut_off);
+        let is_held_up = !failing.is_empty() || is_any_cut_off || is_any_late;
         let whole_in_s = match copies_short {
             0 => Some(0),
             _ if !is_repairable || is_held_up || takers < COPIES => None,
@@ -235,6 +234,14 @@ impl Health {
                 first.number
             ),
         }))
+    }
+
+    /// The warnings that say why some copies may never be made anew.
+    pub fn obstacles_to_repair(&self) -> impl Iterator<Item = String> {
+        let no_source = [UNREADABLE, DAMAGED].into_iter();
+        let no_source = no_source.filter(|it| self.warns(it)).map(String::from);
+        let cut_off = self.stores.iter().filter_map(StoreHealth::cut_off_warning);
+        cut_off.chain(no_source)
     }
 
     /// Why the disk of a store may still be needed, although the log counts no copy on it.
@@ -355,13 +362,15 @@ fn witnesses(stores: &[Store], first_id: u64) -> Vec<&Store> {
 }
 
 impl StoreHealth {
-    fn new(store: &Store, index: &model::Index, trusted_reports: &[&Store]) -> StoreHealth {
+    fn new(store: &Store, all: &[Store], index: &model::Index, trusted_reports: &[&Store]) -> Self {
+        let is_away = is_away(store.id, trusted_reports);
         let may_be_behind = !store.compared || store.start < index.first;
         StoreHealth {
             store: store.id,
             node: store.node.clone(),
             zone: store.zone.clone(),
-            is_away: is_away(store.id, trusted_reports),
+            is_away,
+            is_cut_off: !is_away && is_cut_off(store, all, index.first),
             is_leaving: store.leaving,
             is_comparing: !store.compared,
             copies: index.held.get(&store.id).copied().unwrap_or(0),
@@ -389,7 +398,7 @@ impl StoreHealth {
 
 #[cfg(test)]
 mod tests {
-    use super::warnings::{COMPARING, NOT_REPORTING, SILENCE_MAX_MS};
+    use super::warnings::{COMPARING, CUT_OFF, NOT_REPORTING, SILENCE_MAX_MS};
     use super::*;
 
     fn store(id: u64, missing: &[u64], repair: u64) -> Store {
@@ -607,6 +616,7 @@ mod tests {
                 (one_way.look.concat(), one_way.whole_in_s),
                 (format!("n3 {CUT_OFF}"), None)
             );
+            assert_eq!(Vec::from_iter(one_way.obstacles_to_repair()), one_way.look);
             let look = health(heard, 1, [&[3], &[3]]).look;
             assert!(
                 look.len() == 1 && look[0].starts_with("n3 does not answer"),

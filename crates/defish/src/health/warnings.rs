@@ -73,7 +73,7 @@ pub const NOT_REPORTING: &str = "has not reported for five minutes, and the repa
 /// The warning about a store that is not [`Store::compared`]. It may have come back with an older disk.
 pub const COMPARING: &str = "has started, and still looks for copies that it lacks: remove no other node until this warning ends";
 
-/// Warns of each witness that misses stores which may be well.
+/// Warns of each store that misses stores which may be well.
 pub fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<String> {
     let warning = |witness: &&Store| {
         let missed = all.iter().filter(|it| witness.missing.contains(&it.store));
@@ -95,10 +95,19 @@ pub fn firewall_warnings(witnesses: &[&Store], all: &[StoreHealth]) -> Vec<Strin
             "{node} cannot reach {problem}, open port 6006 between all nodes"
         ))
     };
-    witnesses.iter().filter_map(warning).collect()
+    let cut_off = all.iter().filter_map(StoreHealth::cut_off_warning);
+    witnesses
+        .iter()
+        .filter_map(warning)
+        .chain(cut_off)
+        .collect()
 }
 
 impl StoreHealth {
+    pub(super) fn cut_off_warning(&self) -> Option<String> {
+        self.is_cut_off.then(|| format!("{} {CUT_OFF}", self.node))
+    }
+
     /// The warning about this store's last report, which has the date `heard`. `is_late`: a repair waits for the next one.
     pub(super) fn report_warning(&self, heard: u64, now_ms: u64, is_late: bool) -> Option<String> {
         // The first entries of a new cluster have no date.

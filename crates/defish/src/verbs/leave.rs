@@ -9,7 +9,7 @@ use defish_core::limits::{COPIES, FULL_FOR_REPAIR};
 use defish_core::model::{Going, Index, NO_SUCH_STORE, Order, Question, StoreGoes};
 
 use super::{status::copies, transfer::show_progress};
-use crate::health::{CUT_OFF, DAMAGED, Health, NONE_STARTED, StoreHealth, UNREADABLE};
+use crate::health::{Health, NONE_STARTED, StoreHealth};
 use crate::index::{IndexClient, IndexError};
 
 /// How often the log is asked how much is left.
@@ -176,9 +176,7 @@ fn obstacles(health: &Health) -> impl Iterator<Item = String> {
             "fewer than {COPIES} other nodes answer and have room. `defish status` says what to do"
         )
     });
-    let no_source =
-        |it: &&String| [UNREADABLE, DAMAGED].contains(&it.as_str()) || it.ends_with(CUT_OFF);
-    let lasting = health.look.iter().filter(no_source).cloned().chain(no_room);
+    let lasting = health.obstacles_to_repair().chain(no_room);
     let lasting = lasting.map(|it| format!("this may wait for ever: {it}"));
     let awaited = health
         .stores
