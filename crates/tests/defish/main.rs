@@ -100,6 +100,17 @@ fn a_file_is_read_from_every_node_and_outlives_one() {
 }
 
 #[test]
+fn put_says_when_it_makes_a_bucket() {
+    let files = Files::started(1);
+    let says_so = |name| {
+        let put = files.run(1, &["put", "/dev/null", name]);
+        assert!(put.status.success() && put.stdout.is_empty(), "{put:?}");
+        String::from_utf8_lossy(&put.stderr).contains("new bucket \"home\"")
+    };
+    assert_eq!(["/home/me/one", "/home/me/two"].map(says_so), [true, false]);
+}
+
+#[test]
 fn files_outlive_a_power_cut_of_all_nodes() {
     let mut files = Files::started(3);
     let (here, back) = (files.file("here"), files.file("back"));

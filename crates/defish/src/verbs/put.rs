@@ -18,7 +18,9 @@ use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::{fs::File, time::timeout};
 use wire::task::spawn_blocking;
 
-use super::remote::{self, Remote, bare_name, element, expect, read_xml, split_name};
+use super::remote::{
+    self, ConditionFailed, Remote, bare_name, element, expect, read_xml, split_name,
+};
 use super::retry::{Temporary, retry, retry_idempotent};
 use super::transfer::{Progress, standard_stream};
 use crate::locked;
@@ -69,12 +71,12 @@ impl Put {
             "{:?} is a folder, and nothing was stored: {advice}",
             self.local
         );
-        self.upload().await.map_err(|error| {
-            match format!("{error:#}").ends_with("(PreconditionFailed)") {
-                true => error.context("the name exists already, and --new replaces no file"),
-                false => error,
+        match self.upload().await {
+            Err(error) if error.is::<ConditionFailed>() => {
+                Err(error.context("the name exists already, and --new replaces no file"))
             }
-        })
+            result => result,
+        }
     }
 
     async fn upload(&self) -> Result<()> {
@@ -196,6 +198,8 @@ async fn make_missing_bucket(s3: &Remote, bucket: &str) -> Result<()> {
     if status == StatusCode::NOT_FOUND {
         let made = expect(StatusCode::OK, s3.ask(Method::PUT, bucket, "").await?).await;
         made.with_context(|| format!("the bucket {bucket:?} could not be made"))?;
+        // The name may have been mistyped, or meant as a local folder.
+        output::complain(format_args!("made the new bucket {bucket:?}"));
     }
     Ok(())
 }

@@ -270,6 +270,11 @@ pub fn split_name(remote: &str) -> Result<(&str, &str)> {
     split.with_context(|| format!("{remote:?} is no file: {advice}"))
 }
 
+/// The answer 412: a condition of the request did not hold.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ConditionFailed(String);
+
 /// Returns the S3 response `answer` if it has the status `expected`. Otherwise returns an error with the code and the message from the
 /// XML body of the response, or with the status if the body has no code.
 pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Response<Body>> {
@@ -295,6 +300,7 @@ pub async fn expect(expected: StatusCode, answer: Response<Body>) -> Result<Resp
         Some("SlowDown" | "ServiceUnavailable" | "RequestTimeout") => {
             bail!(Temporary::Unavailable(sentence))
         }
+        Some("PreconditionFailed") => bail!(ConditionFailed(sentence)),
         _ if status.is_server_error() => bail!(Temporary::InDoubt(sentence)),
         _ => bail!(sentence),
     }
