@@ -307,7 +307,7 @@ messages! {
         secret: Bytes = [bytes = "bytes", tag = "4"],
         /// The highest id of a part on its disk, also of those that lie aside. 0 if it has none, or if the disk is of another
         /// cluster: see [`may_have_parts_of`].
-        newest_part: u64 = [uint64, tag = "5"],
+        highest_id: u64 = [uint64, tag = "5"],
     }
 
     /// What a store says from time to time. `keeper` writes it.
@@ -864,15 +864,16 @@ pub fn may_have_parts_of(marked: &[u8], cluster: &[u8]) -> bool {
 
 impl Started {
     /// The cluster that the mark of a store must name before the store takes any part. `marked` is the cluster that it names now,
-    /// and is empty in a new store. `newest_part` is the highest id on the disk, without those that lie aside.
+    /// and is empty in a new store. `highest_in_parts` is the highest id on the disk, without those that lie aside.
     ///
     /// A store of another cluster belongs to none, until the keeper has moved its old parts away. If it kept its mark, and somebody put
     /// the old logs back, it would take the parts of this cluster for garbage. The same holds for a disk with an id that the log has
     /// never given: somebody has set the log back.
-    pub fn mark(&self, marked: &[u8], newest_part: u64) -> &[u8] {
+    pub fn mark(&self, marked: &[u8], highest_in_parts: u64) -> &[u8] {
         let mut skipped = self.index.skipped.iter().map(|(from, to)| *from..*to);
         // The number of a start comes from the same counter as the ids of parts.
-        let is_newer = newest_part >= self.start || skipped.any(|it| it.contains(&newest_part));
+        let is_newer =
+            highest_in_parts >= self.start || skipped.any(|it| it.contains(&highest_in_parts));
         let is_own =
             *marked == *self.index.cluster && (!is_newer || test_removes_rule!(NewerAside));
         match marked.is_empty() || is_own {

@@ -57,7 +57,7 @@ impl Transaction<'_> {
         if self.index.cluster != started.cluster {
             self.enter_cluster(started.cluster);
         }
-        self.skip_ids_on_disk(started.newest_part, store.process);
+        self.skip_ids_on_disk(started.highest_id, store.process);
         // The first store supplies the shared secret with which all stores authenticate each other.
         if self.index.secret.is_empty() {
             self.index.secret = started.secret;
@@ -116,15 +116,15 @@ impl Transaction<'_> {
     /// skipped range, so that stores which start later notice it, too: see [`Started::mark`].
     ///
     /// The log may be set back to the same copy again. With `random`, the ids then leap to another place.
-    fn skip_ids_on_disk(&mut self, newest_part: u64, random: u64) {
+    fn skip_ids_on_disk(&mut self, highest_id: u64, random: u64) {
         let not_given = self.index.next.max(TICKETS)..ID_ON_DISK_MAX;
-        if not_given.contains(&newest_part)
+        if not_given.contains(&highest_id)
             && self.version >= NEWER_IDS_SKIPPED
             && !test_removes_rule!(NewerIdsSkipped)
         {
             let is_random = self.version >= RANDOM_LEAP && !test_removes_rule!(RandomLeap);
             let extra = if is_random { random % LEAP } else { 0 };
-            self.index.next = (newest_part + extra).next_multiple_of(TICKETS) + LEAP;
+            self.index.next = (highest_id + extra).next_multiple_of(TICKETS) + LEAP;
             self.index.skipped.insert(not_given.start, self.index.next);
             if self.index.skipped.len() > SKIPPED_RANGES_MAX {
                 self.index.skipped.pop_first();

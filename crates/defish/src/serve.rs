@@ -172,7 +172,7 @@ async fn serve_files(
             zone: config.zone.clone(),
             ..describe_store(&disk, &member, ip).await?
         },
-        newest_part: highest_id.await?,
+        highest_id: highest_id.await?,
         cluster,
         // In a cluster that was founded to have a single node, one copy of a file is enough.
         alone: config.found_alone,

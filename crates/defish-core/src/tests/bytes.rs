@@ -152,7 +152,7 @@ fn start(id: u64, cluster: &'static str) -> Order {
         cluster: cluster.into(),
         alone: id == 2,
         secret: "secret".into(),
-        newest_part: 0,
+        highest_id: 0,
     })
 }
 
@@ -290,7 +290,7 @@ fn parts_aside(log: &mut History) {
 /// A store has an id on its disk that the log has not given. From version 1011 on the ids leap, but not past a stray file.
 fn newer_disks(log: &mut History) {
     let newer = crate::index_of(&log.state).next + 1000;
-    for (version, newest_part, has_leapt) in [
+    for (version, highest_id, has_leapt) in [
         (1010, newer, false),
         (1011, u64::MAX, false),
         (1011, newer, true),
@@ -299,7 +299,7 @@ fn newer_disks(log: &mut History) {
         let Order::StoreStarted(mut started) = start(11, "restored") else {
             unreachable!()
         };
-        started.newest_part = newest_part;
+        started.highest_id = highest_id;
         log.order(0, Order::StoreStarted(started));
         assert_eq!(crate::index_of(&log.state).next > newer, has_leapt);
     }
@@ -313,7 +313,7 @@ fn random_leaps(log: &mut History) {
             unreachable!()
         };
         let newer = crate::index_of(&log.state).next;
-        (started.newest_part, started.store.process) =
+        (started.highest_id, started.store.process) =
             (newer, (u64::from(version) << 40) + (1 << 30));
         log.order(0, Order::StoreStarted(started));
         let next = crate::index_of(&log.state).next;

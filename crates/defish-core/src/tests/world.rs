@@ -142,12 +142,12 @@ impl World {
             free: node.free(),
             ..Store::default()
         };
-        let newest_part = node.disk.parts.keys().next_back().copied().unwrap_or(0);
-        let highest = newest_part.max(node.disk.aside.last().copied().unwrap_or(0));
+        let highest_in_parts = node.disk.parts.keys().next_back().copied().unwrap_or(0);
+        let highest = highest_in_parts.max(node.disk.aside.last().copied().unwrap_or(0));
         let is_counted = may_have_parts_of(&node.disk.cluster, cluster);
         let started = Order::StoreStarted(StoreStarted {
             store,
-            newest_part: if is_counted { highest } else { 0 },
+            highest_id: if is_counted { highest } else { 0 },
             cluster: cluster.into(),
             alone: self.alone,
             secret: b"secret".as_slice().into(),
@@ -160,7 +160,7 @@ impl World {
             panic!("a store cannot start");
         };
         let node = &mut self.nodes[at];
-        node.disk.cluster = started.mark(&node.disk.cluster, newest_part).to_vec();
+        node.disk.cluster = started.mark(&node.disk.cluster, highest_in_parts).to_vec();
         let pace = Pace::default();
         node.keeper = Some(Keeper::new(
             node.disk.mark,

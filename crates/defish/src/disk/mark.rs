@@ -16,7 +16,7 @@ use crate::{hex, locked};
 
 impl Disk {
     /// The highest id in `parts`, or 0.
-    fn newest_part(&self) -> u64 {
+    fn highest_in_parts(&self) -> u64 {
         let ids = locked(&self.ids);
         ids.range(..ID_ON_DISK_MAX)
             .next_back()
@@ -34,7 +34,7 @@ impl Disk {
             .iter()
             .map(|it| it.0)
             .filter(|id| *id < ID_ON_DISK_MAX)
-            .fold(self.newest_part(), u64::max)
+            .fold(self.highest_in_parts(), u64::max)
     }
 
     /// Writes the mark before this store takes any part, as [`Started::mark`] decides. Returns the cluster that the mark names now.
@@ -43,7 +43,7 @@ impl Disk {
     /// Those of [`Disk::enter_cluster`].
     pub fn start_in_cluster(&self, started: &Started) -> anyhow::Result<Vec<u8>> {
         let cluster = &*started.index.cluster;
-        let marked = started.mark(&self.cluster, self.newest_part());
+        let marked = started.mark(&self.cluster, self.highest_in_parts());
         if self.cluster == cluster {
             if marked == cluster {
                 return Ok(marked.to_vec());
