@@ -33,9 +33,7 @@ use bytes::Bytes;
 use defish_core::keeper::OnDisk;
 use defish_core::limits::BLOCK_BYTES;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{
-    Advice, CWD, FlockOperation, Mode, OFlags, ResolveFlags, fadvise, flock, openat2,
-};
+use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use tokio::{sync::Semaphore, time::timeout};
 use wire::{listen::descriptors, task::spawn_blocking};
@@ -133,7 +131,7 @@ impl Disk {
         }
         // Lock the folder and not `mark`, because that file is replaced when the cluster's id is written.
         let lock = File::open(folder).with_context(name)?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive)
+        lock.try_lock()
             .with_context(|| format!("another process has the folder {}", name()))?;
         let ids = ids_in(&folder.join("parts")).with_context(name)?;
         let (id, cluster) = read_mark(folder, !ids.is_empty())?;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -80,13 +81,14 @@ impl Node {
         holders
     }
 
-    /// Call this before a read from a store, and drop the result after it.
-    pub fn time_read(&self, store: u64) -> ReadTimer<'_> {
-        ReadTimer {
-            failures: &self.failures,
-            store,
-            begun: Instant::now(),
-        }
+    /// Call this before a read from a store, and drop the result after it. If that is late, the store counts as slow. That also happens
+    /// if the client gives up first: its next attempt then asks another store.
+    pub fn time_read(&self, store: u64) -> impl Sized + Send {
+        DropGuard::new(Instant::now(), move |begun| {
+            if begun.elapsed() >= SLOW_READ {
+                locked(&self.failures).slow.insert(store, Instant::now());
+            }
+        })
     }
 
     /// Adds to the time for which uploads have waited for a store.
@@ -137,23 +139,5 @@ impl Node {
     /// earlier version answers it with no.
     pub async fn serves_clients(&self, address: &str) -> bool {
         self.peers.read(address, 0, 0, 0).await.is_ok()
-    }
-}
-
-/// Remembers a store as slow if it is dropped late. That also happens if the client gives up first: its next attempt then asks another
-/// store.
-pub struct ReadTimer<'n> {
-    failures: &'n Mutex<Failures>,
-    store: u64,
-    begun: Instant,
-}
-
-impl Drop for ReadTimer<'_> {
-    fn drop(&mut self) {
-        if self.begun.elapsed() >= SLOW_READ {
-            locked(self.failures)
-                .slow
-                .insert(self.store, Instant::now());
-        }
     }
 }

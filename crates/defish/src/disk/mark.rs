@@ -134,8 +134,6 @@ mod tests {
 
     use std::sync::Arc;
 
-    use rustix::fs::{FlockOperation, flock};
-
     use super::*;
     use crate::disk::tests::{arriving, store};
 
@@ -149,7 +147,7 @@ mod tests {
         assert_eq!(arriving(folder.path()), 1);
         disk.enter_cluster(b"first").unwrap();
         assert!(Disk::open(folder.path()).is_err(), "it is in use");
-        flock(&disk.lock, FlockOperation::Unlock).unwrap();
+        disk.lock.unlock().unwrap();
         let again = Disk::open(folder.path()).unwrap();
         assert_eq!((again.id, arriving(folder.path())), (mark, 0));
         assert_eq!(again.list(0..=u64::MAX, 9).len(), 1);

@@ -131,9 +131,7 @@ fn check_md5(headers: &HeaderMap, md5: &[u8]) -> S3Result<()> {
         let sentence = "Content-MD5 must be 16 bytes in base64. Nothing was changed";
         return Err(s3_error!(InvalidDigest, "{sentence}"));
     }
-    (expected == md5)
-        .then_some(())
-        .ok_or_else(checksum_mismatch)
+    (expected == md5).ok_or_else(checksum_mismatch)
 }
 
 /// The answer when a checksum differs.

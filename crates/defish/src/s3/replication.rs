@@ -1,6 +1,7 @@
 //! Brings the bytes of a part to several stores at once, while they come from the client.
 
 use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -60,24 +61,6 @@ struct Target {
     pieces: mpsc::Sender<Bytes>,
     /// The task that sends them. Abort it to leave the store out: if its pieces only end, a healthy store fails, and is blamed.
     task: AbortHandle,
-}
-
-/// The stores whose acknowledgements an upload still needs. If it ends without them after a long wait, they count as failed, so the
-/// client's next attempt goes to other stores. That also happens if the client gives up first.
-struct Awaited<'n> {
-    node: &'n Node,
-    stores: Vec<u64>,
-    since: Instant,
-}
-
-impl Drop for Awaited<'_> {
-    fn drop(&mut self) {
-        if self.since.elapsed() >= STORE_PAUSE {
-            for store in &self.stores {
-                self.node.note_failure(*store);
-            }
-        }
-    }
 }
 
 impl Replication {
@@ -211,16 +194,19 @@ impl Replication {
         let is_leaving = |store| stores.iter().any(|it| it.id == store && it.leaving);
         let (mut holders, mut reasons, begun) = (Vec::new(), Vec::new(), Instant::now());
         let mut deadline = begun + patience;
-        let mut awaited = Awaited {
-            node: &self.node,
-            stores: awaited,
-            since: begun,
-        };
+        // If the upload ends without these stores after a long wait, they count as failed, so the client's next attempt goes to others.
+        // That also happens if the client gives up first.
+        let node = &self.node;
+        let mut awaited = DropGuard::new(awaited, |stores| {
+            if begun.elapsed() >= STORE_PAUSE {
+                stores.into_iter().for_each(|it| node.note_failure(it));
+            }
+        });
         loop {
             let next_check = deadline.min(Instant::now() + STORE_PAUSE);
             match timeout_at(next_check, self.answers.join_next()).await {
                 Ok(Some(Ok((store, answer)))) => {
-                    awaited.stores.retain(|it| *it != store);
+                    awaited.retain(|it| *it != store);
                     match answer {
                         Ok(_) if is_leaving(store) => {
                             reasons.push("a node has begun to leave, so try again".to_owned())
@@ -229,7 +215,7 @@ impl Replication {
                         Err(reason) => reasons.push(format!("{reason:#}")),
                     }
                     if holders.len() == self.needed {
-                        awaited.stores.clear();
+                        awaited.clear();
                         // There are enough copies, so a slow store must not delay the client much. Wait as long again as it took so
                         // far: a copy that is acknowledged now saves the work of recording it later.
                         deadline = Instant::now() + begun.elapsed().max(WAIT_FOR_EXTRA_COPIES);
@@ -240,7 +226,7 @@ impl Replication {
                 Err(_) if next_check == deadline => break,
                 // Keep waiting for slow stores, but not for silent ones: the client tries again, and then other stores are chosen.
                 Err(_) => {
-                    let may_answer = awaited.stores.iter().filter(|it| !self.is_silent(**it));
+                    let may_answer = awaited.iter().filter(|it| !self.is_silent(**it));
                     if holders.len() + may_answer.count() < self.needed {
                         reasons.push("the other nodes seem to hang or to be off".to_owned());
                         break;
