@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::limits::{
     BLOCK_BYTES, BUCKETS, COMPLETE_TIME, FILE_BYTES, INLINE_BYTES, LEAST_PART_BYTES, PART_BYTES,
-    PARTS, READING_TIME, RECORDS, UPLOAD_TIME, check_bucket_name, check_headers, check_key,
-    check_most,
+    PARTS, READING_TIME, RECORDS, UPLOAD_TIME, check_bucket_name, check_headers, check_most,
+    check_name_and_headers,
 };
 use crate::model::{
     BeginUpload, Bucket, Complete, Condition, DONE, Delete, Deleted, File, Holder, IndexResult,
@@ -232,8 +232,7 @@ impl Transaction<'_> {
 
     fn check_new_file(&self, path: &Path, file: &File) -> IndexResult<()> {
         self.check_path(path)?;
-        check_key(&path.key)?;
-        check_headers(file)
+        check_name_and_headers(&path.key, file)
     }
 
     fn get_upload(&self, of: &UploadOf) -> IndexResult<Upload> {

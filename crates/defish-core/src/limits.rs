@@ -126,10 +126,13 @@ pub(crate) fn check_bucket_name(name: &str) -> IndexResult<()> {
     refuse!(InvalidBucketName, "{BUCKET_NAMES}")
 }
 
-/// Checks the name of a file. One with a zero byte could be on no disk.
-pub(crate) fn check_key(key: &str) -> IndexResult<()> {
+/// Checks what a writer says about a new file. The gateway does that before it takes any byte, and the log again.
+///
+/// # Errors
+/// The name or the headers are too long, or the name has a zero byte, and so could be on no disk.
+pub fn check_name_and_headers(key: &str, file: &File) -> IndexResult<()> {
     if (1..=KEY_BYTES).contains(&key.len()) && !key.contains('\0') {
-        return Ok(());
+        return check_headers(file);
     }
     refuse!(
         InvalidName,

@@ -67,8 +67,9 @@ async fn route(server: Arc<Server>, request: Request) -> Response {
     if server.is_tls_only && is_plain_text(request.extensions()) {
         return (StatusCode::FORBIDDEN, PLAIN_TEXT).into_response();
     }
-    // A signed request for `/metrics` is an S3 request for a bucket of that name.
-    if request.uri() == "/metrics" && !request.headers().contains_key(AUTHORIZATION) {
+    // A signed request or a form for `/metrics` is an S3 request for a bucket of that name.
+    let asks_for_metrics = request.uri() == "/metrics" && request.method().is_safe();
+    if asks_for_metrics && !request.headers().contains_key(AUTHORIZATION) {
         return Box::pin(metrics::answer(&server.node, &server.port)).await;
     }
     // The page does not go through `Service`, which forbids scripts in all its answers.

@@ -1,6 +1,6 @@
 //! The operations of S3, for clients that know nothing of this cluster. Whatever is not here answers `NotImplemented`.
 //!
-//! The library verifies signatures (those of version 2 only in forms), and takes bodies out of their chunks. Then [`Node::call`] says which
+//! The library verifies signatures (those of version 2 only in forms), and takes bodies out of their chunks. Then [`Node::answer`] says which
 //! function answers.
 
 mod access;
@@ -34,7 +34,7 @@ use s3s::{Body, S3Error, S3ErrorCode as Code, S3Request, S3Response, S3Result, s
 
 pub use self::{lists::UNRESERVED, request::Request, service::Service};
 pub use self::{storing::PIECE_BYTES, xml::iso_date};
-use crate::{index::IndexError, node::Node};
+use crate::{index::IndexError, node::Node, page};
 use conditions::Conditions;
 use headers::{set, with_header};
 use request::Response;
@@ -57,16 +57,25 @@ impl S3Route for Node {
         !service::is_form(method, headers)
     }
 
-    /// `call` does that: it knows what is asked.
+    /// [`Node::answer`] does that: it knows what is asked. The library would refuse signatures of version 2, which it does not see.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }
 
+    async fn call(&self, request: S3Request<Body>) -> Response {
+        self.answer(request).await.map_err(xml::replace_forbidden)
+    }
+}
+
+impl Node {
     /// Routes an S3 request to its operation, after it has checked that the caller's access key allows it. The signature is
     /// verified already. The operation depends on the method, on whether the URL names a file (an object) or only a bucket, and
     /// on the query parameters. `index.append` commits a command to the file index through Raft.
-    async fn call(&self, request: S3Request<Body>) -> Response {
+    async fn answer(&self, request: S3Request<Body>) -> Response {
         let mut request = Request::new(request)?;
+        if request.http.uri.path() == page::ABOUT {
+            return page::about(self, &request).await;
+        }
         let (method, is_file) = (request.http.method.clone(), !request.key.is_empty());
         // The answer to an operation that is not supported.
         let not_implemented = || Err(s3_error!(NotImplemented, "there is nothing like that here"));
@@ -140,10 +149,6 @@ impl From<IndexError> for S3Error {
     /// Converts an error of the file index, which is replicated by Raft, to the S3 error code that clients expect. Clients retry after
     /// `ServiceUnavailable`.
     fn from(error: IndexError) -> S3Error {
-        // The log's own sentence advises to start more stores, which seldom helps. It must stay, because nodes compare their answers.
-        if error.is(Why::TooFewHolders) {
-            return s3_error!(ServiceUnavailable, "{TOO_FEW_HOLDERS}");
-        }
         let code = match &error {
             // Nothing was changed.
             IndexError::NoAnswer(_) => Code::ServiceUnavailable,
@@ -159,9 +164,10 @@ impl From<IndexError> for S3Error {
                 Why::InvalidPart => Code::InvalidPart,
                 Why::InvalidPartOrder => Code::InvalidPartOrder,
                 Why::PartTooSmall => Code::EntityTooSmall,
-                // A retry can succeed: the idempotency key has expired, too few nodes have the bytes, or a node has restarted or the
-                // bucket was created anew meanwhile.
-                Why::TicketEnded | Why::TooFewHolders | Why::Outdated => Code::ServiceUnavailable,
+                // The log's own sentence advises to start more stores, which seldom helps. It must stay: nodes compare their answers.
+                Why::TooFewHolders => return s3_error!(ServiceUnavailable, "{TOO_FEW_HOLDERS}"),
+                // A retry can succeed: the idempotency key has expired, a node has restarted, or the bucket was created anew meanwhile.
+                Why::TicketEnded | Why::Outdated => Code::ServiceUnavailable,
                 // Nodes store their refusals, so this one cannot get a reason of its own.
                 Why::TooLarge if refusal.sentence.contains("metadata") => Code::MetadataTooLarge,
                 Why::TooLarge => Code::EntityTooLarge,

@@ -358,6 +358,8 @@ def uploads():
     parts = [{"PartNumber": 1, "ETag": copied["CopyPartResult"]["ETag"]}, {"PartNumber": 2, "ETag": small["ETag"]}]
     wrong = [parts[0], {"PartNumber": 2, "ETag": '"0123"'}]
     refused("InvalidPart", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": wrong})
+    # A list that repeats its parts is refused before sizes and checksums are added up.
+    refused("InvalidPartOrder", one.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts * 2}, MpuObjectSize=1)
     one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
     refused("NoSuchUpload", other.complete_multipart_upload, **upload, MultipartUpload={"Parts": parts[:1]})
     assert body(other.get_object(Bucket="one", Key="half")) == large[3:6000003] + b"small"
@@ -483,8 +485,18 @@ def answer_to(method, address, headers=(), data=b""):
     """Adds no Content-Type, and follows no redirect."""
     address = urllib.parse.urlsplit(address)
     connection = http.client.HTTPConnection(address.netloc, timeout=DEADLINE_S)
-    connection.request(method, f"{address.path}?{address.query}", data, dict(headers))
+    connection.request(method, f"{address.path}?{address.query}".removesuffix("?"), data, dict(headers))
     return connection.getresponse()
+
+
+def signed_answer(method, path, headers):
+    request = AWSRequest(method, sys.argv[1] + path, headers)
+    S3SigV4Auth(boto3.Session().get_credentials(), "s3", "us-east-1").add_auth(request)
+    return answer_to(method, request.url, request.headers)
+
+
+def code_of(answer):
+    return ElementTree.fromstring(answer.read()).findtext("Code")
 
 
 def spelling():
@@ -646,6 +658,43 @@ def refusals():
     assert status_of(urllib.request.Request(sys.argv[1] + "/one", b"", too_long)) == 400
 
 
+def odd_input():
+    """What a client has sent may be repeated in an error, and XML cannot hold every character."""
+    for odd in ("%00", "%01", "%EF%BF%BF"):
+        for method, path, headers, code in [
+            ("PUT", "/one/c", {"x-amz-copy-source": f"a{odd}b/c"}, "NoSuchBucket"),
+            ("DELETE", f"/one/c?{odd}=", {}, "NotImplemented"),
+            ("GET", f"/_page/about?bucket={odd}", {}, "NoSuchBucket"),
+        ]:
+            assert code_of(signed_answer(method, path, headers)) == code, (path, headers)
+    # In UTC, this is the year 10000.
+    assert send("DELETE", "/one/c", {"x-amz-if-match-last-modified-time": "Fri, 31 Dec 9999 23:59:59 -0100"}) == 400
+    # As from "$A,$B" in a script that has set neither.
+    assert send("PUT", "/one/c", {"If-None-Match": ","}) == 400
+    assert body(one.get_object(Bucket="one", Key="c")) == b"2"
+    # The port also has a page of this name.
+    one.create_bucket(Bucket="metrics")
+    assert post_form("form", bucket="metrics") == 204 and body(other.get_object(Bucket="metrics", Key="form")) == b"meow"
+    assert answer_to("GET", sys.argv[1] + "/metrics").status == 200
+
+
+def early_refusals():
+    """A client that waits for "100 Continue" sends no bytes in vain. These requests never send theirs."""
+    waiting = {"Content-Length": str(1000 * MIB), "Expect": "100-continue", "x-amz-checksum-crc32": "AAAAAA=="}
+    for path, headers, code in [
+        ("/one/c", {"x-amz-meta-long": "x" * 3000}, "MetadataTooLarge"),
+        ("/one/a%00b", {}, "InvalidArgument"),
+        ("/one/c?partNumber=1&uploadId=5", {}, "NoSuchUpload"),
+        ("/one/c", {"If-None-Match": "*"}, "PreconditionFailed"),
+        ("/one/c", {"If-Match": '"0"'}, "PreconditionFailed"),
+    ]:
+        assert code_of(signed_answer("PUT", path, waiting | headers)) == code, (path, headers)
+    large = {"Bucket": "one", "Key": "early", "Body": b"x" * 2 * MIB}
+    etag = one.put_object(**large, IfNoneMatch="*")["ETag"]
+    assert refused("PreconditionFailed", one.put_object, **large, IfNoneMatch="*")["Condition"] == "If-None-Match"
+    one.put_object(**large, IfMatch=etag)
+
+
 def forms():
     # The content of the file stays as it is.
     for path in ("cat ü.jpg", "C:\\photos\\cat ü.jpg", "../cat ü.jpg"):
@@ -799,9 +848,9 @@ def post_form(*arguments, **fields):
     return answer_to_form(*arguments, **fields).status
 
 
-def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=(), **more):
+def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=(), bucket="one", **more):
     """Sends a file as a browser does. The fields in `changed` are set, or with None removed, after the form was signed."""
-    form = one.generate_presigned_post("one", name, more, [{field: value} for field, value in more.items()])
+    form = one.generate_presigned_post(bucket, name, more, [{field: value} for field, value in more.items()])
     fields = [(f'"{field}"', value) for field, value in {**form["fields"], **dict(changed)}.items() if value is not None]
     fields.append(('"file"' if file_name is None else f'"file"; filename="{file_name}"', content))
     text = "".join(f"--cut\r\nContent-Disposition: form-data; name={field}\r\n\r\n{value}\r\n" for field, value in fields) + "--cut--\r\n"
@@ -811,6 +860,6 @@ def answer_to_form(name, content="meow", headers=(), file_name="cat", changed=()
 
 one.create_bucket(Bucket="one")
 operations = (files, chunks, conditions, races, listings, uploads, checksums, addresses, signed_headers, answers_to_uploads)
-for part in (*operations, access_lists, refusals, forms, old_signatures, narrow_grants, spelling):
+for part in (*operations, access_lists, refusals, odd_input, early_refusals, forms, old_signatures, narrow_grants, spelling):
     part()
     print(part.__name__, "are as S3 has them", flush=True)

@@ -96,15 +96,20 @@ impl LocalState {
 
 /// Answers a question from the state of this node. It may wait for the disk.
 fn read_answer(state: &Reader, ask: Question) -> IndexResult {
-    match state.read(|keys| defish_core::answer(keys, ask)) {
-        Ok(reply) => Ok(reply),
-        Err(NotDone::Refused(refusal)) => Err(IndexError::Refused(refusal)),
-        // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
-        Err(NotDone::Storage(error)) => {
-            static LOGGED: Once = Once::new();
-            LOGGED.call_once(|| tracing::error!("this node cannot read its state: {error}"));
-            let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";
-            Err(IndexError::NoAnswer(sentence.to_owned()))
+    Ok(state.read(|keys| defish_core::answer(keys, ask))?)
+}
+
+impl From<NotDone> for IndexError {
+    fn from(why: NotDone) -> IndexError {
+        match why {
+            NotDone::Refused(refusal) => IndexError::Refused(refusal),
+            // The state machine ends with this error at the next entry of the log. Its advice is for the operator, not for clients.
+            NotDone::Storage(error) => {
+                static LOGGED: Once = Once::new();
+                LOGGED.call_once(|| tracing::error!("this node cannot read its state: {error}"));
+                let sentence = "this node cannot read its state, and its log says why. Nothing was changed: try another node";
+                IndexError::NoAnswer(sentence.to_owned())
+            }
         }
     }
 }

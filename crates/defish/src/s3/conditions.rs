@@ -1,7 +1,7 @@
 //! The conditions of HTTP, such as `If-Match`. As in RFC 9110, a date counts only without the corresponding condition on the ETag.
 
 use axum::http::HeaderMap;
-use defish_core::model::{Condition, File};
+use defish_core::model::{Condition, File, Path};
 use s3s::{S3Error, S3Result, s3_error};
 
 use super::headers::{describe, parse_date, whole_seconds};
@@ -143,6 +143,19 @@ impl Node {
             }
         }
         Ok(condition)
+    }
+
+    /// Answers 412 before the body is sent, if the client waits for "100 Continue" and the file at `path` fails the condition. A client
+    /// that is sending already might see only a broken connection, and could not tell whether it has got its lock.
+    pub async fn check_condition_early(&self, request: &Request, mut path: Path) -> S3Result<()> {
+        let asked = Conditions::of(request);
+        if asked.restrict_write()
+            && request.header("expect").is_some()
+            && let Some(file) = self.find(&mut path).await?.file
+        {
+            asked.check_write(&file)?;
+        }
+        Ok(())
     }
 }
 

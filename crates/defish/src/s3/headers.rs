@@ -158,6 +158,8 @@ pub fn whole_seconds(date: u64) -> SystemTime {
 pub fn parse_date(text: &str) -> Option<SystemTime> {
     parse_http_date(text).ok().or_else(|| {
         let date = OffsetDateTime::parse(&text.replace(" UTC", " GMT"), &Rfc2822).ok()?;
+        // With its time zone, a date may lie beyond the year 9999, and later conversions would panic.
+        let date = date.checked_to_utc()?;
         (date.unix_timestamp() >= 0).then(|| date.into())
     })
 }

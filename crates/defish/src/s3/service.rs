@@ -22,9 +22,9 @@ use s3s::{S3ErrorCode, S3Result, s3_error};
 use super::headers::{begins_with, set};
 use super::request::{BUFFER_TURNS, split_path, wait_in};
 use super::{REGION, conditions::only_condition, spelling::spell_as_amazon};
-use super::{chunks::cut_chunks, storing::body_broke_off, version_2};
+use super::{chunks::cut_chunks, storing::body_broke_off, version_2, xml::replace_forbidden};
 use super::{form_fields, forms, presigned::restore_signed_headers};
-use crate::{locked, node::Node, page};
+use crate::{locked, node::Node, page::ABOUT};
 
 /// The largest file in the form of a browser, or in a request without a length. See [`read_whole`].
 const BUFFERED_BYTES_MAX: u64 = 8 << 20;
@@ -34,9 +34,6 @@ const FORM_FIELDS_BYTES_MAX: u64 = 1 << 20;
 
 /// A longer error is cut off: its message may repeat what the client has sent.
 const ERROR_BYTES_MAX: usize = 16 << 10;
-
-/// See [`page::About`].
-const ABOUT: &str = "/_page/about";
 
 /// Answers all requests of S3, and [`ABOUT`].
 pub struct Service(pub Node);
@@ -52,7 +49,8 @@ impl Service {
         let must_close = is_empty && headers.contains_key(EXPECT);
         let condition = only_condition(headers);
         let mut response = self.pass_on(request).await.unwrap_or_else(|error| {
-            let response = error.to_http_response().map(|it| it.map(Body::new));
+            let response = replace_forbidden(error).to_http_response();
+            let response = response.map(|it| it.map(Body::new));
             response.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
         });
         if response.status().is_client_error() || response.status().is_server_error() {
@@ -109,9 +107,7 @@ impl Service {
             head.headers.insert(CONTENT_LENGTH, whole.len().into());
             body = whole.into();
         }
-        Ok(self
-            .call_library(Request::from_parts(head, body), is_about)
-            .await)
+        Ok(self.call_library(Request::from_parts(head, body)).await)
     }
 
     /// Reads the form of a browser, and passes it on to the S3 library.
@@ -128,7 +124,7 @@ impl Service {
         let outcome = forms::FormOutcome::default();
         head.extensions.insert(outcome.clone());
         let request = Request::from_parts(head, form.into());
-        let response = self.call_library(request, false).await;
+        let response = self.call_library(request).await;
         // Of the library's answers to a stored form, only a redirect is right. The others lack the address of the file, or are an
         // error about an empty or invalid redirect, which S3 ignores.
         match locked(&outcome).take() {
@@ -139,12 +135,9 @@ impl Service {
 
     /// Lets the S3 library verify the signature, and call the operation. It is set up for each request, because its settings name the
     /// request's headers.
-    async fn call_library(&self, request: Request, is_about: bool) -> Response {
+    async fn call_library(&self, request: Request) -> Response {
         let mut service = S3ServiceBuilder::new(self.0.clone());
-        match is_about {
-            true => service.set_route(page::About(self.0.clone())),
-            false => service.set_route(self.0.clone()),
-        }
+        service.set_route(self.0.clone());
         service.set_auth(self.0.clone());
         let config = Arc::new(library_config(request.headers()));
         service.set_config(Arc::new(StaticConfigProvider::new(config)));

@@ -1,7 +1,7 @@
 //! Takes the bytes of a request, checks them, has them stored, and then names them in the log.
 
 use axum::http::StatusCode;
-use defish_core::limits::{INLINE_BYTES, PART_BYTES};
+use defish_core::limits::{INLINE_BYTES, PART_BYTES, check_name_and_headers};
 use defish_core::model::{
     Condition, File, Holder, Named, Order, Path, PutFile, PutPart, UploadOf, UploadPart,
 };
@@ -12,7 +12,7 @@ use wire::listen::BODY_STOPPED;
 
 use super::checks::{Checks, as_header};
 use super::replication::Replication;
-use crate::node::Node;
+use crate::{index::IndexError, node::Node};
 
 /// The largest piece of a body that is read from the network at once. Each piece costs calls to the system, and wakes other tasks.
 pub const PIECE_BYTES: usize = 256 << 10;
@@ -80,6 +80,7 @@ impl Node {
         body: Body,
         checks: Checks,
     ) -> S3Result<(Named, String)> {
+        check_name_and_headers(&put.path.key, &put.file).map_err(IndexError::from)?;
         // A ticket is the idempotency key of the command, and also the id of the bytes on the disks.
         let mut ticket = self.index.ticket().await?;
         let (checksum, replication) = tokio::select! {

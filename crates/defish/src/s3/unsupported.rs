@@ -115,7 +115,7 @@ fn check_header_of_change(request: &Request, name: &str, text: &str) -> S3Result
     let is_source_range = name == "x-amz-copy-source-range";
     let needs_source = is_source_range || name.starts_with("x-amz-copy-source-if-");
     // A header is empty when a script has not set its variable. A copy without a source would write an empty file.
-    let problem = if bare_etag(text).is_empty() {
+    let problem = if text.split(',').all(|it| bare_etag(it).is_empty()) {
         "is empty"
     } else if name.ends_with("-match") && has_quoted_star(text) {
         // Some shells keep the apostrophes of `'*'`. No file has that ETag, so every caller would get a lock.

@@ -127,6 +127,12 @@ impl Node {
                 let kept = file.inline.clone().unwrap_or_default();
                 let chosen = listed.iter().map(|it| uploaded_part(it, &parts));
                 let chosen = chosen.collect::<S3Result<Vec<_>>>()?;
+                // The log checks the order, too. But a list that repeats its parts could first keep this node busy for a minute.
+                if !chosen.is_sorted_by_key(|it| it.number) {
+                    let sentence =
+                        "list the parts in the order of their numbers. Nothing was changed";
+                    return Err(s3_error!(InvalidPartOrder, "{sentence}"));
+                }
                 self.refuse_lost_parts(&chosen).await?;
                 let checksum = whole_checksum(request, &file, chosen).await?;
                 complete.headers.extend(as_header(&checksum));

@@ -10,6 +10,9 @@ use super::request::{Request, Response, upload_id};
 use super::storing::Put;
 use crate::node::Node;
 
+/// For a smaller file, a look at the old one would cost more than the bytes that it may save.
+const EARLY_CONDITION_BYTES: u64 = 1 << 20;
+
 impl Node {
     /// Answers S3's CreateBucket: commits a Raft command that makes the bucket. It is no error if the bucket exists already.
     pub async fn make_bucket(&self, request: &mut Request, path: Path) -> Response {
@@ -76,12 +79,19 @@ impl Node {
         let size = decoded_length.or(request.parse_header("content-length")?);
         let missing = || s3_error!(MissingContentLength, "say how many bytes come");
         put.file.size = size.ok_or_else(missing)?;
+        let (is_part, mut kind_of_upload) = (put.upload != 0, String::new());
+        if is_part {
+            // This also refuses a part for an upload that has ended, before its bytes come.
+            kind_of_upload = self.checksum_of_upload(&put).await?;
+        } else if put.file.size > EARLY_CONDITION_BYTES {
+            self.check_condition_early(&request, put.path.clone())
+                .await?;
+        }
         request.wait_for_turn(put.file.size).await?;
         let mut checks = Checks::new(request.http.headers, request.http.trailing_headers);
-        let is_part = put.upload != 0;
         // As in S3, such a part gets the kind of checksum that its upload has. Otherwise that of the whole file could not be verified.
         if is_part && !checks.has_checksum() {
-            checks.also_compute(&self.checksum_of_upload(&put).await?);
+            checks.also_compute(&kind_of_upload);
         }
         let (named, checksum) = self.store(put, request.http.input, checks).await?;
         let mut response = with_header("etag", format!("\"{}\"", named.etag));

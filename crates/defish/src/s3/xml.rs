@@ -3,8 +3,8 @@
 use std::fmt::{self, Display, Write as _};
 use std::time::SystemTime;
 
-use s3s::S3Response;
 use s3s::dto::{Timestamp, TimestampFormat};
+use s3s::{S3Error, S3Response};
 
 use super::headers::{set, whole_seconds};
 use super::request::{Request, Response};
@@ -116,6 +116,14 @@ impl fmt::Write for Xml {
 /// Whether XML has no way to write this character.
 pub fn is_forbidden(it: char) -> bool {
     !matches!(it, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
+}
+
+/// Makes the message of an error fit for XML: it may repeat what the client has sent. Otherwise the client would get an empty 500.
+pub fn replace_forbidden(mut error: S3Error) -> S3Error {
+    if let Some(message) = error.message().filter(|it| it.contains(is_forbidden)) {
+        error.set_message(message.replace(is_forbidden, "\u{fffd}"));
+    }
+    error
 }
 
 /// A date of the log as lists have it.
