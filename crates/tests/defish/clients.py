@@ -668,7 +668,7 @@ def odd_input():
         ]:
             assert code_of(signed_answer(method, path, headers)) == code, (path, headers)
     # In UTC, this is the year 10000.
-    assert send("DELETE", "/one/c", {"x-amz-if-match-last-modified-time": "Fri, 31 Dec 9999 23:59:59 -0100"}) == 400
+    assert send("DELETE", "/one/c", {"x-amz-if-match-last-modified-time": "Fri, 31 Dec 9999 23:59:59 -0100"}) == 412
     # As from "$A,$B" in a script that has set neither.
     assert send("PUT", "/one/c", {"If-None-Match": ","}) == 400
     assert body(one.get_object(Bucket="one", Key="c")) == b"2"

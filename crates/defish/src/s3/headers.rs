@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use defish_core::model::{File, Headers};
 use httpdate::{fmt_http_date, parse_http_date};
 use s3s::{S3Response, S3Result, s3_error};
-use time::{OffsetDateTime, format_description::well_known::Rfc2822};
+use time::{OffsetDateTime, UtcDateTime, format_description::well_known::Rfc2822};
 
 use super::checks::{CHECKSUM_TYPE, FULL_OBJECT};
 use crate::checksum::CHECKSUM_PREFIX;
@@ -159,7 +159,7 @@ pub fn parse_date(text: &str) -> Option<SystemTime> {
     parse_http_date(text).ok().or_else(|| {
         let date = OffsetDateTime::parse(&text.replace(" UTC", " GMT"), &Rfc2822).ok()?;
         // With its time zone, a date may lie beyond the year 9999, and later conversions would panic.
-        let date = date.checked_to_utc()?;
+        let date = date.checked_to_utc().unwrap_or(UtcDateTime::MAX);
         (date.unix_timestamp() >= 0).then(|| date.into())
     })
 }
