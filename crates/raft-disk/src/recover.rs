@@ -55,7 +55,8 @@ pub enum OpenError {
     },
     /// A whole segment is gone. Nothing was changed.
     #[error(
-        "{path} is missing, although the log goes on after it. Restore it. {JOIN_ANEW}. {KEEP_FILES}"
+        "{path} is missing, although the log goes on after it. Restore it. If you have copied this \
+         directory over an older copy, copy it again into an empty one. {JOIN_ANEW}. {KEEP_FILES}"
     )]
     Missing {
         /// The file.
