@@ -285,10 +285,11 @@ impl Disk {
         let ids = Ids::from_iter(locked(&self.ids).range(ids).take(most).map(copied));
         let now = SystemTime::now();
         let part = |(id, date): (u64, Option<SystemTime>)| {
-            let of_file = fs::metadata(self.path(id)).and_then(|it| it.modified());
+            let file = fs::metadata(self.path(id)).and_then(|it| Ok((it.modified()?, it.len())));
+            let known = |(of_file, bytes)| (unread_for(date.unwrap_or(of_file), now), bytes);
             // One that cannot be asked for is to be read now.
-            let unread = of_file.map_or(Duration::MAX, |it| unread_for(date.unwrap_or(it), now));
-            OnDisk { id, unread }
+            let (unread, bytes) = file.map_or((Duration::MAX, 0), known);
+            OnDisk { id, unread, bytes }
         };
         ids.into_iter().map(part).collect()
     }

@@ -39,13 +39,12 @@ impl Keeper {
         }
         let mut page = mem::take(&mut self.page);
         page.retain(|id, _| *id <= self.page_to);
-        // For each part on the disk: the time since it was written or last verified.
-        let time_since_check = BTreeMap::from_iter(disk.iter().map(|part| (part.id, part.unread)));
+        let on_disk = BTreeMap::from_iter(disk.iter().map(|copy| (copy.id, copy)));
         // Begin with all parts on the disk. The loop takes out those that the index records for this store.
-        self.unrecorded.extend(time_since_check.keys());
+        self.unrecorded.extend(on_disk.keys());
         // Nothing is left to decide about a part that is gone.
         let ids = self.page_from.unwrap_or(0)..=self.page_to;
-        let is_gone = |id: &u64| !time_since_check.contains_key(id);
+        let is_gone = |id: &u64| !on_disk.contains_key(id);
         self.undecided.extract_if(ids, is_gone).for_each(drop);
         // An urgent scan, which repairs only the parts with few copies, does not spend time on verification.
         let is_full_walk = self.max_reachable_holders >= COPIES;
@@ -54,7 +53,7 @@ impl Keeper {
             if is_holder {
                 self.unrecorded.remove(&id);
             }
-            match time_since_check.get(&id) {
+            match on_disk.get(&id) {
                 // The part should be on this disk, and is lost.
                 None if is_holder => {
                     self.report.lacks.push(id);
@@ -74,13 +73,18 @@ impl Keeper {
                     // The checks follow soon. A move that keeps failing must not cause a walk each minute.
                     self.are_jobs_left |= !self.report.compared;
                 }
-                // A person may have put a good copy back, or the disk may work again.
-                Some(_) if is_holder && is_full_walk && part.damaged => {
+                // A person may have put a good copy of a damaged part back, or the disk may work again. A file that is too short may be
+                // what is left when a copy of the whole folder was interrupted.
+                Some(copy)
+                    if is_holder && is_full_walk && (part.damaged || copy.bytes < part.size) =>
+                {
                     self.jobs.push((Job::Check(id, part), None));
                 }
                 // The copy was not verified for too long: read it, and compare its checksums.
-                Some(time) if is_holder && is_full_walk && *time >= self.pace.read => {
-                    if self.checked_bytes < CHECKED_BYTES_OF_A_WALK || *time >= UNREAD_IF_SUSPECT {
+                Some(copy) if is_holder && is_full_walk && copy.unread >= self.pace.read => {
+                    if self.checked_bytes < CHECKED_BYTES_OF_A_WALK
+                        || copy.unread >= UNREAD_IF_SUSPECT
+                    {
                         self.jobs.push((Job::Check(id, part), None));
                     } else {
                         self.are_jobs_left = true;

@@ -71,6 +71,8 @@ pub struct OnDisk {
     pub id: u64,
     /// How long ago it was written, or last read whole and found good. For a copy that may be damaged: the time since 1970.
     pub unread: Duration,
+    /// The size of its file, with the label.
+    pub bytes: u64,
 }
 
 /// Something to do with one part.

@@ -721,9 +721,11 @@ fn many_copies_that_are_due_for_a_check_do_not_make_one_long_walk() {
                 Done::Answer(Reply::Parts(Parts { parts, to }))
             }
             Task::List(..) => {
-                let listed = (0..)
-                    .zip(&unread)
-                    .map(|(id, &unread)| OnDisk { id, unread });
+                let listed = (0..).zip(&unread).map(|(id, &unread)| OnDisk {
+                    id,
+                    unread,
+                    bytes: part.size,
+                });
                 Done::Disk(listed.collect())
             }
             Task::Work(jobs) => {
@@ -750,6 +752,26 @@ fn many_copies_that_are_due_for_a_check_do_not_make_one_long_walk() {
     walks.retain(|checked| !checked.is_empty());
     assert_eq!(Vec::from_iter(walks.iter().map(Vec::len)), [97, 96, 7]);
     assert!(walks[0].contains(&299));
+}
+
+#[test]
+fn a_copy_that_is_too_short_is_checked_although_it_is_not_due() {
+    let mut keeper = keeper_among(1, [1000; 4]);
+    keeper.begin_walk(COPIES);
+    let part = Part {
+        size: 100,
+        holders: vec![1, 2, 3],
+        ..Part::default()
+    };
+    keeper.page_to = u64::MAX;
+    keeper.page = [1, 2, 3].map(|id| (id, part.clone())).into();
+    let unread = Duration::ZERO;
+    let disk = [(1, 0), (2, 99), (3, 150)].map(|(id, bytes)| OnDisk { id, unread, bytes });
+    let checks = [1, 2].map(|id| Job::Check(id, part.clone()));
+    assert_eq!(
+        keeper.compare_with_page(Duration::ZERO, &disk),
+        Task::Work(checks.into())
+    );
 }
 
 #[test]

@@ -464,6 +464,7 @@ impl World {
                     .map(|(id, copy)| OnDisk {
                         id: *id,
                         unread: self.now.saturating_sub(copy.read),
+                        bytes: u64::MAX,
                     });
                 Done::Disk(listed.collect())
             }
