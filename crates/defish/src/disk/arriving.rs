@@ -233,9 +233,12 @@ impl Arriving {
                 Err(NotStored::Exists)
             }
             Err(error) => {
-                // Some file systems, such as exFAT, have no hard links, and say only that this is not permitted.
-                let error =
-                    io::Error::new(error.kind(), format!("cannot make a hard link: {error}"));
+                // exFAT has no hard links, and says only that this is not permitted. mergerfs may have put the two folders on two disks.
+                let guide = "See \"File systems\" in crates/defish/OPERATIONS.md";
+                let error = io::Error::new(
+                    error.kind(),
+                    format!("cannot make a hard link: {error}. {guide}"),
+                );
                 Err(self.disk.note_failed_write(error).into())
             }
             Ok(()) => Ok(()),

@@ -12,16 +12,18 @@ pub const SILENCE_MAX_MS: u64 = 60 * 60 * 1000;
 /// The warning when the stores that are away may be all holders of a part.
 pub const UNREADABLE: &str = "some files may have no copy on a node that answers. If `defish ls --unreadable` names none, all files \
     can be read, and are repaired as usual. Nobody can read or repair those that it names: keep the disks of the nodes that are away, \
-    and start them. After `raft-client leave`, remove DATADIR/taken-out first. If nodes are away and their disks are lost, run \
+    and start them. After `raft-client leave`, remove DATADIR/taken-out first. If a running node has missed a disk for a while, restart \
+    it: only then does it find the copies that are back. If nodes are away and their disks are lost, run \
     `defish leave` for each of these nodes. If no node is away, some have started without their folder `files`: stop them, mount their \
     disks, and start them. If the disks are lost, `defish ls --damaged` names the files: write them again. Before you delete one, see \
     \"Damaged files\" in crates/defish/RESCUE.md";
 
 /// The warning when the last holder of a part has reported a bad copy. A store that is away may still have a good one.
 pub const DAMAGED: &str = "some files may have no good copy left, and `defish ls --damaged` names them. If you have them elsewhere, \
-    write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. If `defish get` \
-    still fails an hour later, do not delete the file yet: run `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` on every node. \
-    Then `defish rescue FOLDER... OUT` may make it whole: see \"Damaged files\" in crates/defish/RESCUE.md";
+    write them again. If not, start all nodes, look for `check this disk` in their logs, and repair those disks. Restart each node \
+    whose missing copies are back. If `defish get` still fails an hour later, do not delete the file yet: run \
+    `defish rescue --copies-of BUCKET/NAME DATADIR FOLDER` on every node. Then `defish rescue FOLDER... OUT` may make it whole: \
+    see \"Damaged files\" in crates/defish/RESCUE.md";
 
 /// The warning when the index is empty, and a disk has parts that it does not know. The nodes may have founded a new cluster by mistake.
 pub const ONLY_ASIDE: &str = "the cluster has no files, but some disks have files that the log does not know. If the logs were lost, keep \
@@ -52,7 +54,7 @@ pub const ONE_HOLDER: &str = "some files have only one holder. If the number of 
 
 /// The warning while the index counts on copies of a store that is off the list. All nodes may answer, and look well.
 pub const REPLACED: &str = "a disk was emptied or replaced, and its copies are not all made anew yet: empty or remove no other node \
-    until this warning ends";
+    until this warning ends. It also looks like this if a node is off, and another one has got its address: then start that node";
 
 /// The warning about a store that is [`Store::failing`].
 pub const FAILING: &str = "fails again and again to copy or repair some files, and its log says why. When you have removed the cause, \

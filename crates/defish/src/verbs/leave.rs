@@ -15,6 +15,10 @@ use crate::index::{IndexClient, IndexError};
 /// How often the log is asked how much is left.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// `raft-client` tells operators to go on only if this command succeeds.
+const UNLISTED: &str = ". A store also comes off the list when another one gets its address. If the name is right, keep the disk of that \
+    node until `defish status` says OK and no copies are short. Then you can run `raft-client leave`";
+
 /// `defish leave`: drains a node. It marks the node's *store* (its folder of file copies) as leaving in the index, and waits until
 /// other stores have taken over all its copies. If the node is unreachable (`is_away`), the store is then removed from the index;
 /// otherwise the operator is told to stop the node, and the command fails if the disk may still be needed. With `undo`, it only
@@ -200,10 +204,9 @@ fn find_store<'a>(stores: &'a [StoreHealth], name: &str) -> Result<&'a StoreHeal
     };
     let describe = |it: &StoreHealth| format!("{} ({:016x})", it.node, it.store);
     let known = Vec::from_iter(stores.iter().map(describe)).join(", ");
-    let problem = if count == 0 {
-        "is not on the list of stores"
-    } else {
-        "names several stores, so use an id"
+    let (problem, advice) = match count {
+        0 => ("is not on the list of stores", UNLISTED),
+        _ => ("names several stores, so use an id", ""),
     };
-    bail!("{name:?} {problem}. Nothing was changed. The stores are: {known}")
+    bail!("{name:?} {problem}. Nothing was changed. The stores are: {known}{advice}")
 }
