@@ -181,7 +181,8 @@ impl Disk {
     /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
     ///
     /// # Errors
-    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one.
+    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one. Or another
+    /// node uses the folder, too, and has replaced the mark.
     pub fn check_in_place(&self) -> io::Result<()> {
         let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
         let is_other = |name, opened: &File| {
@@ -189,7 +190,9 @@ impl Disk {
             let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
             matches!(folders, [Ok(now), Ok(opened)] if now != opened)
         };
-        let is_replaced = is_other(".", &self.lock) || is_other("parts", &self.parts_folder);
+        let is_replaced = is_other(".", &self.lock)
+            || is_other("parts", &self.parts_folder)
+            || self.has_mark_of_other_store();
         if is_replaced || ["mark", "parts", "incoming"].into_iter().any(is_gone) {
             let what = "was replaced, or something in it was removed: the file store begins again";
             let folder = self.folder.display();

@@ -168,12 +168,28 @@ impl Peers {
         number(&self.get(address, "store/0/0/0").await?)
     }
 
+    /// Asks a store whether its folder has a file for this part.
+    ///
+    /// # Errors
+    /// The store has not told.
+    pub async fn has_file(&self, at: &str, id: u64) -> Result<bool> {
+        let answer = self.ask(at, &format!("part/{id}/0/0")).await?;
+        match answer.status() {
+            StatusCode::NOT_FOUND => Ok(false),
+            _ => read_answer(at, answer).await.map(|_| true),
+        }
+    }
+
     async fn get(&self, from: &str, path: &str) -> Result<Bytes> {
+        read_answer(from, self.ask(from, path).await?).await
+    }
+
+    async fn ask(&self, from: &str, path: &str) -> Result<Response> {
         let path = format!("{PREFIX}{path}");
         let answer = self.call(from, Method::GET, &path, Body::empty());
         let answer = timeout(ANSWER_DEADLINE, answer).await;
         let silent = || format!("{from} did not answer within {ANSWER_DEADLINE:?}");
-        read_answer(from, answer.with_context(silent)??).await
+        answer.with_context(silent)?
     }
 
     /// Sends an HTTP request to the node at the address `to`. The header `PROOF` authenticates the request, by an HMAC of method and

@@ -26,6 +26,8 @@ const PAUSE_AFTER_BAD_PLACE: Duration = Duration::from_secs(600);
 pub struct Probe {
     /// The present read; `None` in a pause.
     read: Arc<Mutex<Option<Read>>>,
+    /// See [`Probe::last_text`].
+    text: Arc<Mutex<String>>,
 }
 
 struct Read {
@@ -38,12 +40,14 @@ impl Probe {
     /// Begins to read this file, which must be synced.
     pub fn start(file: PathBuf) -> Probe {
         let read = Arc::new(Mutex::new(None));
-        let shared = Arc::downgrade(&read);
+        let text = Arc::new(Mutex::default());
+        let (shared, last_text) = (Arc::downgrade(&read), text.clone());
         std::thread::spawn(move || {
             while let Some(read) = shared.upgrade() {
                 let (begun, is_logged) = (Instant::now(), false);
                 *locked(&read) = Some(Read { begun, is_logged });
-                let is_bad_place = read_from_disk(&file).is_err() && begun.elapsed() > PAUSE;
+                let result = read_from_disk(&file).map(|text| *locked(&last_text) = text);
+                let is_bad_place = result.is_err() && begun.elapsed() > PAUSE;
                 // A mount that has lost its server fails each call at once. The keeper cannot report then, so the read stays unanswered.
                 while file.parent().is_some_and(|it| statvfs(it).is_err())
                     && shared.strong_count() > 1
@@ -58,7 +62,12 @@ impl Probe {
                 });
             }
         });
-        Probe { read }
+        Probe { read, text }
+    }
+
+    /// What the file had when it was last read, or nothing. This does not wait for the disk.
+    pub fn last_text(&self) -> String {
+        locked(&self.text).clone()
     }
 
     /// Whether the disk hangs now. Logs an error once for each read that hangs.

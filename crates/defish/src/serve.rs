@@ -1,6 +1,8 @@
 //! Serves a node: its state machine, and beside it the store and the gateway. These two begin when `raft` has a cluster, and share one
 //! port. They have threads of their own, so the log never waits for a file.
 
+mod clones;
+
 use std::io::{self, IsTerminal as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use config::{Config, LogFormat};
-use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted, Stores};
+use defish_core::model::{Order, Query, Question, Started, Store, StoreStarted};
 use defish_core::{Defish, keeper::Pace, limits::RECORDS};
 use raft_client::Credentials;
 use state_machine_sdk::stored::{Reader, Stored};
@@ -19,6 +21,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use wire::{raft::NodeReference, task::spawn_blocking};
 
+use self::clones::find_clone;
 use crate::index::{
     IndexClient, IndexError, IndexResult, LocalState, PAGE_THREADS, expect_kind, raft_client,
 };
@@ -162,8 +165,8 @@ async fn serve_files(
     let mut index = connect_to_index(own_raft, &security, state.clone())?;
     let scheme = security.scheme();
     let connect_to_peers = |secret| Peers::new(secret, config.bind_ip, scheme, security.tls()?);
-    if let Some(other) = find_clone(disk.id, &cluster, &index, &state, connect_to_peers).await? {
-        return give_way_to_clone(&disk, &other, &member).await;
+    if let Some(clone) = find_clone(disk.id, &cluster, &index, &state, connect_to_peers).await? {
+        return clone.give_way(&disk, &member).await;
     }
     let own_cluster = cluster.clone();
     let highest_id = disk.run(move |it| Ok(it.highest_id(&own_cluster)));
@@ -231,45 +234,6 @@ async fn fail_over_to_other_nodes(node: &Node, port: u16) {
         .filter_map(|it| it.address.parse::<SocketAddr>().ok());
     node.index
         .fail_over(others.map(|it| (it.ip(), port).into()));
-}
-
-/// Looks for another process that runs with the id of this one's `store`, at the address of that store's last start. The port of this
-/// process must not be open yet.
-async fn find_clone(
-    store: u64,
-    cluster: &[u8],
-    index: &IndexClient,
-    state: &Reader,
-    connect_to_peers: impl Fn(Secret) -> Result<Peers>,
-) -> Result<Option<Store>> {
-    // After this query the state of this node is up to date, and has the secret if there is any store.
-    let Stores { stores } = until_answered(|| index.query(Question::Stores(()))).await?;
-    let known = state.read(defish_core::index_of);
-    // A restored state also lists the stores of the old cluster. They may still run, and do not disturb the stores of this one.
-    let is_listed =
-        |it: &Store| it.id == store && known.cluster == cluster && it.start >= known.first;
-    let Some(listed) = stores.into_iter().find(is_listed) else {
-        return Ok(None);
-    };
-    let peers = connect_to_peers(Secret::new(&known.secret))?;
-    let answer = peers.store_at(&listed.address).await;
-    Ok(answer.is_ok_and(|id| id == store).then_some(listed))
-}
-
-/// Ends with an error, because the store `other` runs with a copy of this one's folder. Each start of one of them would end the other
-/// one. So this store gives up its id. When it is started again, it is a new store, and offers the parts that it has.
-async fn give_way_to_clone(disk: &Arc<Disk>, other: &Store, own: &NodeReference) -> Result<()> {
-    let (node, address) = (&other.node, &other.address);
-    let cloned = format!("{node} at {address} runs with a copy of this node's folder `files`");
-    // A node has one store, so a new one would take the other one off the list.
-    anyhow::ensure!(
-        other.node_id != own.node_id,
-        "{cloned}, and with its id. The file store has not started: stop the one of the two nodes that is the clone"
-    );
-    disk.run(Disk::give_up_id).await.context(cloned.clone())?;
-    anyhow::bail!(
-        "{cloned}: the file store begins again as a new store, and keeps only the copies that are needed"
-    )
 }
 
 /// Takes back from the folder `aside` the parts that the log knows. The nodes may have founded an empty cluster on their disks, before
@@ -402,23 +366,5 @@ mod tests {
             let other_work = tokio::time::timeout(Duration::from_secs(30), spawn_blocking(|| ()));
             assert!(other_work.await.is_ok());
         });
-    }
-
-    #[tokio::test]
-    async fn a_clone_gives_up_its_id_unless_the_whole_node_was_cloned() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = Arc::new(Disk::open(folder.path()).unwrap());
-        let own = NodeReference {
-            node_id: "own".into(),
-            ..NodeReference::default()
-        };
-        for (node_id, keeps_mark) in [("own", true), ("other", false)] {
-            let other = Store {
-                node_id: node_id.into(),
-                ..Store::default()
-            };
-            give_way_to_clone(&disk, &other, &own).await.unwrap_err();
-            assert_eq!(folder.path().join("mark").exists(), keeps_mark);
-        }
     }
 }

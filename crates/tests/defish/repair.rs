@@ -13,6 +13,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::clients::new_key;
 use crate::cluster::Process;
+use crate::disks::preload;
 use crate::files::{Files, SOON, ask, have_copies, order, parts, stores};
 use crate::s3::{Client, Request};
 
@@ -554,6 +555,28 @@ fn a_node_with_a_cloned_folder_becomes_a_new_store() {
     // In a real node, the process that watches the others does this.
     files.cluster.start_process(clone, Process::StateMachine);
     await_three_copies(&files);
+}
+
+#[test]
+fn a_node_does_not_start_on_the_folder_of_another_one() {
+    let mut files = Files::started(1);
+    let here = files.file("here");
+    std::fs::write(&here, [7; 5000]).unwrap();
+    files.says(1, &["put", &here, "photos/cat.jpg"]);
+    let (shared, second) = (files.cluster.data(1).join("files"), files.cluster.add());
+    let content = || {
+        let parts = std::fs::read_dir(shared.join("parts")).unwrap();
+        (parts.count(), std::fs::read(shared.join("mark")).ok())
+    };
+    let before = content();
+    std::fs::create_dir_all(files.cluster.data(second)).unwrap();
+    std::os::unix::fs::symlink(&shared, files.cluster.data(second).join("files")).unwrap();
+    preload(&mut files, second, "no_locks");
+    files.cluster.start(second);
+    files.cluster.exited(second, Process::StateMachine, SOON);
+    let log = files.cluster.log(second, Process::StateMachine);
+    assert!(log.contains("uses the same folder"), "{log}");
+    assert_eq!(content(), before);
 }
 
 #[test]

@@ -71,6 +71,20 @@ impl Disk {
         sync_path(&self.folder)
     }
 
+    /// Makes an empty file in `parts`, with a random id that no log gives. Returns the id.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn make_test_part(&self) -> io::Result<u64> {
+        let id = rand::random_range(ID_ON_DISK_MAX..=u64::MAX);
+        File::create_new(self.path(id)).map(|_| id)
+    }
+
+    /// Whether the mark named another store when it was last read. A mark that is only damaged names none.
+    pub(super) fn has_mark_of_other_store(&self) -> bool {
+        parse_mark(&self.probe.last_text()).is_some_and(|(id, _)| id != self.id)
+    }
+
     /// Removes the mark. From its next start on, this is a new store: see [`prepare`].
     ///
     /// # Errors
@@ -106,13 +120,19 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
 pub fn read_mark(folder: &Path, has_parts: bool) -> anyhow::Result<(u64, Vec<u8>)> {
     let name = || folder.display().to_string();
     let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
-    let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
-    let id = u64::from_str_radix(id, 16);
-    let id = id.with_context(|| format!("{}/mark is no mark of a store", name()))?;
+    let advice = "Put it back from a copy of this folder, or remove it: then the store begins as a new one, and keeps its parts";
+    let (id, cluster) = parse_mark(&mark)
+        .with_context(|| format!("{}/mark is no mark of a store. {advice}", name()))?;
     // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
     let cluster = hex_simd::decode_to_vec(cluster).ok();
     let cluster = cluster.filter(|it| !it.is_empty() || !has_parts);
     Ok((id, cluster.unwrap_or(MIXED.to_vec())))
+}
+
+/// The id of the store, and the text that follows it.
+fn parse_mark(mark: &str) -> Option<(u64, &str)> {
+    let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
+    Some((u64::from_str_radix(id, 16).ok()?, cluster))
 }
 
 /// Writes a mark in the place of the old one. The caller syncs the folder.
@@ -133,6 +153,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use std::sync::Arc;
+    use std::time::{Duration, Instant};
 
     use super::*;
     use crate::disk::tests::{arriving, store};
@@ -164,6 +185,26 @@ mod tests {
             [new.highest_id(&new.cluster), new.highest_id(b"other")],
             [1, 0]
         );
+    }
+
+    #[test]
+    fn a_store_ends_when_another_one_has_put_its_mark_into_the_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = Disk::open(folder.path()).unwrap();
+        let own = format!("{:016x} 0707", disk.id);
+        for (mark, is_in_place) in [
+            (&*own, true),
+            ("damaged", true),
+            ("000000000000002a 0707", false),
+        ] {
+            fs::write(folder.path().join("mark"), mark).unwrap();
+            let begun = Instant::now();
+            while disk.probe.last_text() != mark {
+                assert!(begun.elapsed() < Duration::from_secs(60), "{mark}");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            assert_eq!(disk.check_in_place().is_ok(), is_in_place, "{mark}");
+        }
     }
 
     #[test]
