@@ -345,11 +345,7 @@ impl ClientService {
             let peers = inspection.iter().flat_map(|it| &it.peers);
             let full = peers.filter(|(_, it)| it.health.log_full);
             match &*self.shared.names_of(&full.map(|(id, _)| *id).collect()) {
-                "" if facts.applied < facts.committed => format!(
-                    "this took longer than was allowed. The state machine has applied {} of {} entries: it may be slow or stuck",
-                    facts.applied, facts.committed
-                ),
-                "" => "the cluster serves, and this took longer than was allowed".to_owned(),
+                "" => facts.why_late(),
                 names => format!("perhaps because the log of {names} has no room"),
             }
         });

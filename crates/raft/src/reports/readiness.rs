@@ -34,6 +34,8 @@ pub struct Facts {
     pub applied: u64,
     /// Everything up to here is committed, as far as this node knows.
     pub committed: u64,
+    /// The last entry of this node's log.
+    pub last: u64,
     /// The state machine may be this many entries behind without an effect on clients.
     pub usual_lag: u64,
     /// Only on a follower: a committed entry has waited for the state machine for longer than a request may take.
@@ -73,11 +75,29 @@ impl Facts {
             // differ.
             applied: machine.applied.min(machine.recorded),
             committed: core.commit,
+            last: core.last,
             // Being one batch behind the commit index is normal.
             usual_lag: shared.config.max_batch_entries as u64,
             // A leader hands over if another node is faster. If all are slow, it stays ready, so that a load balancer still has a node.
             is_entry_overdue: !leads
                 && inspection.is_some_and(|it| it.program_lag > shared.config.rpc_timeout),
+        }
+    }
+
+    /// Why an entry may have got no answer in time, although [`Facts::why_not`] knows no reason.
+    pub fn why_late(&self) -> String {
+        let (applied, committed, last) = (self.applied, self.committed, self.last);
+        let late = "this took longer than was allowed";
+        if applied < committed {
+            format!(
+                "{late}. The state machine has applied {applied} of {committed} entries: it may be slow or stuck"
+            )
+        } else if committed < last {
+            format!(
+                "{late}. A majority has stored only {committed} of {last} entries: voters may be slow, or their programs too old"
+            )
+        } else {
+            format!("the cluster serves, and {late}")
         }
     }
 
@@ -191,6 +211,23 @@ mod tests {
         let mut facts = serving();
         facts.voters = Some((2, 3, true));
         assert_eq!(facts.why_not(), None, "a majority is enough");
+    }
+
+    #[test]
+    fn a_cluster_that_commits_nothing_is_not_said_to_serve() {
+        for (applied, last, expected) in [
+            (90, 105, "applied 90 of 100"),
+            (100, 105, "stored only 100 of 105"),
+            (100, 100, "the cluster serves"),
+        ] {
+            let told = Facts {
+                applied,
+                last,
+                ..serving()
+            }
+            .why_late();
+            assert!(told.contains(expected), "{told}");
+        }
     }
 
     #[test]
