@@ -52,6 +52,15 @@ async fn without_the_key_value_store_there_is_no_lock_and_nothing_is_written() {
 }
 
 #[tokio::test]
+async fn an_old_store_stays_the_reason_when_the_time_ends_during_a_question() {
+    let node = store().await;
+    node.node.status.lock().unwrap().state_machine = "key-value 0.1.0".to_owned();
+    *node.node.statuses_left.lock().unwrap() = Some(2);
+    let ran = node.run(&["SETEX", "key", "5", "value"]).await;
+    ran.assert_says("not in force yet");
+}
+
+#[tokio::test]
 async fn a_command_has_its_input_output_token_and_exit_code() {
     for (script, code) in [
         ("exit 3", 3),

@@ -34,13 +34,10 @@ impl Client {
     pub async fn wait_for_expiry_support(&mut self) -> Result<(), ClientError> {
         let deadline = self.deadline();
         let give_up_at = deadline.min(Instant::now() + EXPIRY_PATIENCE);
-        loop {
-            let found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
-            // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value
-            // store, the cluster has another state machine, so there is nothing to wait for.
-            if found.all().any(|it| it.machine_version >= 2) || !found.all().any(has_old_store) {
-                return Ok(());
-            }
+        let mut found = self.survey_with_retries(ROUNDS_MAX, deadline).await?;
+        // One node with version 2 active is enough, because the activation is committed. And if no node runs an old key-value store,
+        // the cluster has another state machine, so there is nothing to wait for.
+        while !found.all().any(|it| it.machine_version >= 2) && found.all().any(has_old_store) {
             if Instant::now() + LEADER_PAUSE >= give_up_at {
                 return Err(ClientError::Rejected(
                     "Keys that end are not in force yet: a node has an older key-value store, or none that runs. Nothing was \
@@ -49,7 +46,12 @@ impl Client {
                 ));
             }
             sleep(LEADER_PAUSE).await;
+            // This survey may fail only because the time is up. Then the one before has the better reason.
+            if let Ok(newer) = self.survey_with_retries(ROUNDS_MAX, deadline).await {
+                found = newer;
+            }
         }
+        Ok(())
     }
 
     /// Waits until the node at every endpoint serves requests, is a voter, and has caught up with the leader. The goal for
