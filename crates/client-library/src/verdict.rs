@@ -334,8 +334,8 @@ impl<'a> ClusterView<'a> {
         let stores = if names.len() == 1 { "stores" } else { "store" };
         let names = listed(names);
         let what = format!("no write can count on {names}, which {stores} no new entries");
-        let advice = "look at its alarms and its log, and at those of the leader. Its disk may be full. If streams time out \
-                      there, check the MTU. Until it stores them, restart no other node";
+        let advice = "look at its alarms and its log, and at those of the leader. Its disk may be full, or its program too old. If \
+                      streams time out there, check the MTU. Until it stores them, restart no other node";
         (!names.is_empty()).then(|| rated(self.look_or_down(), what, advice))
     }
 
@@ -443,6 +443,7 @@ impl<'a> ClusterView<'a> {
         let names = listed(dead.iter().map(|node| display_name(node)).collect());
         let replaced = dead.iter().filter(|node| self.is_replaced(node));
         let replaced = listed(replaced.map(|node| display_name(node)).collect());
+        let running = self.voters().filter(|it| it.lives && !it.takes_no_part);
         let advice = match self.has_majority() {
             true => {
                 let (leave, files) = (self.leave_commands(dead), self.files_first());
@@ -456,6 +457,12 @@ impl<'a> ClusterView<'a> {
                 };
                 format!(
                     "start {them} again, or take {them} out for good with {leave}{spare}{files}"
+                )
+            }
+            // A recovery would be wrong while enough voters run, and only need room or an upgrade.
+            false if running.count() >= majority_of(self.voters().count()) => {
+                format!(
+                    "start {them} again, or repair the voters that store no entries: see the other alarms"
                 )
             }
             false if replaced.is_empty() => format!("start {them} again{LAST_RESORT}"),
@@ -1246,6 +1253,23 @@ mod tests {
         assert_eq!(verdict.troubles.len(), 1, "{verdict:?}");
         let line = verdict.to_string();
         assert!(line.contains("another node has its name now"), "{line}");
+    }
+
+    #[test]
+    fn no_recovery_is_advised_while_a_majority_runs() {
+        let mut answers = cluster(3);
+        kill(&mut answers, 2);
+        let seen = Seen {
+            idle: BTreeSet::from([vec![3; 16].into()]),
+            ..Seen::default()
+        };
+        let line = judge(&answers.iter().collect::<Vec<_>>(), &seen).to_string();
+        assert!(
+            line.starts_with("DOWN")
+                && line.contains("store no entries")
+                && !line.contains("recover"),
+            "{line}"
+        );
     }
 
     #[test]
