@@ -41,7 +41,7 @@ use wire::{listen::descriptors, task::spawn_blocking};
 use self::arriving::{ARRIVING_MAX, WholePart};
 pub use self::arriving::{NotStored, WRITE_DEADLINE};
 pub use self::aside::{id_aside, is_of_file_manager};
-use self::mark::{prepare, read_mark};
+use self::mark::{NO_MARK, ids_in_mark, prepare};
 use self::room::FULL_AFTER_FAILED_WRITE;
 pub use self::syncing::sync_whole_disk;
 use self::syncing::{SYNC_FAILED, exit_unless_synced, sync_parts_in_rounds, sync_path};
@@ -87,6 +87,8 @@ pub struct Disk {
     pub id: u64,
     /// The cluster to whose log the parts belong, as the mark has named it at the start; empty: none yet.
     cluster: Vec<u8>,
+    /// The text that the mark should have, and since when. `None` while this process writes it.
+    expected_mark: Mutex<Option<(String, Instant)>>,
     /// A sync has failed at this start, or the last process has ended because of one. So parts from before may be only in memory.
     pub has_sync_failed: bool,
     /// Says whether the disk hangs.
@@ -134,13 +136,10 @@ impl Disk {
         lock.try_lock()
             .with_context(|| format!("another process has the folder {}", name()))?;
         let ids = ids_in(&folder.join("parts")).with_context(name)?;
-        let (id, cluster) = read_mark(folder, !ids.is_empty())?;
+        let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
+        let (id, cluster) = ids_in_mark(&mark, !ids.is_empty())
+            .with_context(|| format!("{}/mark {NO_MARK}", name()))?;
         let mut has_sync_failed = folder.join(SYNC_FAILED).exists();
-        // `incoming` has the temporary files of uploads that the last process did not finish. One that cannot be removed does no
-        // harm, and the store still serves its parts.
-        for unfinished in fs::read_dir(folder.join("incoming")).with_context(name)? {
-            let _ = fs::remove_file(unfinished?.path());
-        }
         let (to_store, arriving) = mpsc::channel();
         let parts_folder = Arc::new(File::open(folder.join("parts")).with_context(name)?);
         // After a failed sync the store still serves: it may have the last copies. A disk that the kernel has made read-only because of
@@ -160,6 +159,7 @@ impl Disk {
             folder: folder.to_owned(),
             id,
             cluster,
+            expected_mark: Mutex::new(Some((mark, Instant::now()))),
             has_sync_failed,
             ids: Mutex::new(ids),
             // The ids of new parts, for the repair task.
@@ -178,11 +178,23 @@ impl Disk {
         })
     }
 
+    /// Removes the temporary files of uploads that the last process did not finish. Call it before the store serves, but only when no
+    /// other node is known to use the folder. A file that cannot be removed does no harm, and the store still serves its parts.
+    ///
+    /// # Errors
+    /// When the folder `incoming` cannot be read.
+    pub fn clear_incoming(&self) -> io::Result<()> {
+        for unfinished in fs::read_dir(self.folder.join("incoming"))? {
+            let _ = fs::remove_file(unfinished?.path());
+        }
+        Ok(())
+    }
+
     /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
     ///
     /// # Errors
-    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one. Or another
-    /// node uses the folder, too, and has replaced the mark.
+    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one. Also those of
+    /// [`Disk::check_mark`].
     pub fn check_in_place(&self) -> io::Result<()> {
         let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
         let is_other = |name, opened: &File| {
@@ -190,15 +202,13 @@ impl Disk {
             let folders = folders.map(|it| it.map(|it| (it.dev(), it.ino())));
             matches!(folders, [Ok(now), Ok(opened)] if now != opened)
         };
-        let is_replaced = is_other(".", &self.lock)
-            || is_other("parts", &self.parts_folder)
-            || self.has_mark_of_other_store();
+        let is_replaced = is_other(".", &self.lock) || is_other("parts", &self.parts_folder);
         if is_replaced || ["mark", "parts", "incoming"].into_iter().any(is_gone) {
             let what = "was replaced, or something in it was removed: the file store begins again";
             let folder = self.folder.display();
             return Err(io::Error::other(format!("{folder} {what}")));
         }
-        Ok(())
+        self.check_mark()
     }
 
     fn path(&self, id: u64) -> PathBuf {

@@ -26,8 +26,8 @@ const PAUSE_AFTER_BAD_PLACE: Duration = Duration::from_secs(600);
 pub struct Probe {
     /// The present read; `None` in a pause.
     read: Arc<Mutex<Option<Read>>>,
-    /// See [`Probe::last_text`].
-    text: Arc<Mutex<String>>,
+    /// When the last successful read began, and what the file had.
+    text: Arc<Mutex<Option<(Instant, String)>>>,
 }
 
 struct Read {
@@ -46,7 +46,8 @@ impl Probe {
             while let Some(read) = shared.upgrade() {
                 let (begun, is_logged) = (Instant::now(), false);
                 *locked(&read) = Some(Read { begun, is_logged });
-                let result = read_from_disk(&file).map(|text| *locked(&last_text) = text);
+                let result =
+                    read_from_disk(&file).map(|text| *locked(&last_text) = Some((begun, text)));
                 let is_bad_place = result.is_err() && begun.elapsed() > PAUSE;
                 // A mount that has lost its server fails each call at once. The keeper cannot report then, so the read stays unanswered.
                 while file.parent().is_some_and(|it| statvfs(it).is_err())
@@ -65,9 +66,10 @@ impl Probe {
         Probe { read, text }
     }
 
-    /// What the file had when it was last read, or nothing. This does not wait for the disk.
-    pub fn last_text(&self) -> String {
-        locked(&self.text).clone()
+    /// What the file had when it was last read, if that read began after `time`.
+    pub fn text_read_after(&self, time: Instant) -> Option<String> {
+        let last = locked(&self.text).clone();
+        last.filter(|it| it.0 > time).map(|it| it.1)
     }
 
     /// Whether the disk hangs now. Logs an error once for each read that hangs.

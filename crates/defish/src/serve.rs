@@ -168,6 +168,8 @@ async fn serve_files(
     if let Some(clone) = find_clone(disk.id, &cluster, &index, &state, connect_to_peers).await? {
         return clone.give_way(&disk, &member).await;
     }
+    let cleared = disk.run(Disk::clear_incoming).await;
+    cleared.context("cannot read DATADIR/files/incoming")?;
     let own_cluster = cluster.clone();
     let highest_id = disk.run(move |it| Ok(it.highest_id(&own_cluster)));
     let registration = StoreStarted {

@@ -559,22 +559,26 @@ fn a_node_with_a_cloned_folder_becomes_a_new_store() {
 
 #[test]
 fn a_node_does_not_start_on_the_folder_of_another_one() {
-    let mut files = Files::started(1);
+    let mut files = Files::started(2);
     let here = files.file("here");
     std::fs::write(&here, [7; 5000]).unwrap();
     files.says(1, &["put", &here, "photos/cat.jpg"]);
-    let (shared, second) = (files.cluster.data(1).join("files"), files.cluster.add());
+    let (shared, new) = (files.cluster.data(1).join("files"), files.cluster.add());
+    std::fs::write(shared.join("incoming/7"), "an upload that goes on").unwrap();
     let content = || {
         let parts = std::fs::read_dir(shared.join("parts")).unwrap();
-        (parts.count(), std::fs::read(shared.join("mark")).ok())
+        (
+            parts.count(),
+            ["mark", "incoming/7"].map(|it| std::fs::read(shared.join(it)).ok()),
+        )
     };
     let before = content();
-    std::fs::create_dir_all(files.cluster.data(second)).unwrap();
-    std::os::unix::fs::symlink(&shared, files.cluster.data(second).join("files")).unwrap();
-    preload(&mut files, second, "no_locks");
-    files.cluster.start(second);
-    files.cluster.exited(second, Process::StateMachine, SOON);
-    let log = files.cluster.log(second, Process::StateMachine);
+    std::fs::create_dir_all(files.cluster.data(new)).unwrap();
+    std::os::unix::fs::symlink(&shared, files.cluster.data(new).join("files")).unwrap();
+    preload(&mut files, new, "no_locks");
+    files.cluster.start(new);
+    files.cluster.exited(new, Process::StateMachine, SOON);
+    let log = files.cluster.log(new, Process::StateMachine);
     assert!(log.contains("uses the same folder"), "{log}");
     assert_eq!(content(), before);
 }

@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::time::Instant;
 
 use anyhow::Context as _;
 use defish_core::limits::ID_ON_DISK_MAX;
@@ -13,6 +14,10 @@ use super::Disk;
 use super::aside::{move_aside, sync_names};
 use super::syncing::sync_path;
 use crate::{hex, locked};
+
+/// What a person hears about a file `mark` that is empty or damaged.
+pub const NO_MARK: &str = "is no mark of a store. Put it back from a copy of this folder, or remove it: then the store begins as a new \
+    one, and keeps its parts";
 
 impl Disk {
     /// The highest id in `parts`, or 0.
@@ -67,7 +72,9 @@ impl Disk {
     /// When the disk fails, or the folder was replaced: the mark of another store must not be overwritten.
     pub fn enter_cluster(&self, cluster: &[u8]) -> io::Result<()> {
         self.check_in_place()?;
-        write_mark(&self.folder, self.id, &hex(cluster))?;
+        *locked(&self.expected_mark) = None;
+        let mark = write_mark(&self.folder, self.id, &hex(cluster))?;
+        *locked(&self.expected_mark) = Some((mark, Instant::now()));
         sync_path(&self.folder)
     }
 
@@ -80,9 +87,24 @@ impl Disk {
         File::create_new(self.path(id)).map(|_| id)
     }
 
-    /// Whether the mark named another store when it was last read. A mark that is only damaged names none.
-    pub(super) fn has_mark_of_other_store(&self) -> bool {
-        parse_mark(&self.probe.last_text()).is_some_and(|(id, _)| id != self.id)
+    /// Checks that nobody else has written a mark. The probe reads it, so this is a few seconds late, and never waits for the disk.
+    ///
+    /// # Errors
+    /// The mark names another store or cluster now. One that is too damaged to name any is no error.
+    pub(super) fn check_mark(&self) -> io::Result<()> {
+        if let Some((expected, since)) = &*locked(&self.expected_mark)
+            && let Some(found) = self.probe.text_read_after(*since)
+            && found != *expected
+            && ids_in_mark(&found, true).is_some()
+        {
+            let what = "was changed: the file store begins again. If another node uses this folder, too, even one of another cluster, \
+                stop that node now, and give it an empty folder. Delete nothing in this one";
+            return Err(io::Error::other(format!(
+                "{}/mark {what}",
+                self.folder.display()
+            )));
+        }
+        Ok(())
     }
 
     /// Removes the mark. From its next start on, this is a new store: see [`prepare`].
@@ -116,36 +138,28 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The ids of the store and of its cluster.
-pub fn read_mark(folder: &Path, has_parts: bool) -> anyhow::Result<(u64, Vec<u8>)> {
-    let name = || folder.display().to_string();
-    let mark = fs::read_to_string(folder.join("mark")).with_context(name)?;
-    let advice = "Put it back from a copy of this folder, or remove it: then the store begins as a new one, and keeps its parts";
-    let (id, cluster) = parse_mark(&mark)
-        .with_context(|| format!("{}/mark is no mark of a store. {advice}", name()))?;
+/// The ids of the store and of its cluster. `None`: the text is no mark.
+pub fn ids_in_mark(mark: &str, has_parts: bool) -> Option<(u64, Vec<u8>)> {
+    let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
+    let id = u64::from_str_radix(id, 16).ok()?;
     // If the mark is damaged or cut off, the parts may belong to any cluster. So none may delete them as its garbage.
     let cluster = hex_simd::decode_to_vec(cluster).ok();
     let cluster = cluster.filter(|it| !it.is_empty() || !has_parts);
-    Ok((id, cluster.unwrap_or(MIXED.to_vec())))
+    Some((id, cluster.unwrap_or(MIXED.to_vec())))
 }
 
-/// The id of the store, and the text that follows it.
-fn parse_mark(mark: &str) -> Option<(u64, &str)> {
-    let (id, cluster) = mark.trim().split_once(' ').unwrap_or((mark.trim(), ""));
-    Some((u64::from_str_radix(id, 16).ok()?, cluster))
-}
-
-/// Writes a mark in the place of the old one. The caller syncs the folder.
-fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<()> {
+/// Writes a mark in the place of the old one, and returns its text. The caller syncs the folder.
+fn write_mark(folder: &Path, id: u64, cluster: &str) -> io::Result<String> {
     // A part that was moved aside must not come back after a power failure: under the new mark it would be deleted as garbage.
     sync_names(folder)?;
     let new = folder.join("incoming/mark");
     let mut file = File::create(&new)?;
-    writeln!(file, "{id:016x} {cluster}")?;
+    let mark = format!("{id:016x} {cluster}\n");
+    file.write_all(mark.as_bytes())?;
     file.sync_all()?;
     fs::rename(new, folder.join("mark"))?;
     // Some file systems ignore the sync of a folder, and commit the new name only now.
-    file.sync_all()
+    file.sync_all().map(|()| mark)
 }
 
 #[cfg(test)]
@@ -153,7 +167,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use std::sync::Arc;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use super::*;
     use crate::disk::tests::{arriving, store};
@@ -170,6 +184,7 @@ mod tests {
         assert!(Disk::open(folder.path()).is_err(), "it is in use");
         disk.lock.unlock().unwrap();
         let again = Disk::open(folder.path()).unwrap();
+        again.clear_incoming().unwrap();
         assert_eq!((again.id, arriving(folder.path())), (mark, 0));
         assert_eq!(again.list(0..=u64::MAX, 9).len(), 1);
         drop(again);
@@ -188,22 +203,29 @@ mod tests {
     }
 
     #[test]
-    fn a_store_ends_when_another_one_has_put_its_mark_into_the_folder() {
+    fn a_store_ends_when_somebody_else_has_written_a_mark() {
         let folder = tempfile::tempdir().unwrap();
         let disk = Disk::open(folder.path()).unwrap();
-        let own = format!("{:016x} 0707", disk.id);
-        for (mark, is_in_place) in [
-            (&*own, true),
-            ("damaged", true),
-            ("000000000000002a 0707", false),
-        ] {
-            fs::write(folder.path().join("mark"), mark).unwrap();
+        let is_in_place_after_next_read = || {
             let begun = Instant::now();
-            while disk.probe.last_text() != mark {
-                assert!(begun.elapsed() < Duration::from_secs(60), "{mark}");
+            while disk.probe.text_read_after(begun).is_none() {
+                assert!(begun.elapsed() < Duration::from_secs(60));
                 std::thread::sleep(Duration::from_millis(50));
             }
-            assert_eq!(disk.check_in_place().is_ok(), is_in_place, "{mark}");
+            disk.check_in_place().is_ok()
+        };
+        assert!(is_in_place_after_next_read());
+        disk.enter_cluster(&[7]).unwrap();
+        // The probe still has the old text.
+        assert!(disk.check_in_place().is_ok() && is_in_place_after_next_read());
+        let of_other_cluster = format!("{:016x} 08\n", disk.id);
+        for (mark, is_in_place) in [
+            ("damaged", true),
+            ("2a 07\n", false),
+            (&of_other_cluster, false),
+        ] {
+            fs::write(folder.path().join("mark"), mark).unwrap();
+            assert_eq!(is_in_place_after_next_read(), is_in_place, "{mark}");
         }
     }
 

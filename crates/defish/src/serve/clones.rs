@@ -52,11 +52,17 @@ impl StoreClone {
             self.listed.node_id != own.node_id,
             "{cloned}, and with its id. The file store has not started: stop the one of the two nodes that is the clone"
         );
+        let is_shared = self.shares_folder(disk).await.with_context(|| {
+            format!(
+                "{node} at {address} runs as the same store, and may use the very same folder `files`. The file store has not started: \
+                 delete nothing, and stop one of the two nodes. The test whether the folder is shared has failed"
+            )
+        })?;
         // Two stores in one folder would count one file as two copies, and each would delete the parts of the other one as garbage.
         ensure!(
-            !self.shares_folder(disk).await.context(cloned.clone())?,
+            !is_shared,
             "{node} at {address} uses the same folder `files` as this node, probably on a file server. The file store has not started: \
-             give each node a folder of its own. Delete nothing in the shared one: it may have the only copies of files"
+             leave that folder to {node}, and give this node an empty one. The shared folder may have the only copies of files"
         );
         disk.run(Disk::give_up_id).await.context(cloned.clone())?;
         bail!(
