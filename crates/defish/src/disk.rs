@@ -31,7 +31,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::Context as _;
 use bytes::Bytes;
 use defish_core::keeper::OnDisk;
-use defish_core::limits::BLOCK_BYTES;
+use defish_core::limits::{BLOCK_BYTES, FULL_FOR_UPLOADS, has_room};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, CWD, Mode, OFlags, ResolveFlags, fadvise, openat2};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
@@ -155,7 +155,7 @@ impl Disk {
                 "check this disk: a sync has failed before this start. The disk counts as full for {FULL_AFTER_FAILED_WRITE:?}"
             );
         }
-        Ok(Disk {
+        let disk = Disk {
             folder: folder.to_owned(),
             id,
             cluster,
@@ -175,7 +175,12 @@ impl Disk {
             failure_logged: Mutex::default(),
             lock,
             parts_folder,
-        })
+        };
+        // The log may need this room before it can tell whether another node uses the folder. No upload goes to so full a disk anyway.
+        if (disk.room()).is_ok_and(|(bytes, free)| !has_room(bytes, free, FULL_FOR_UPLOADS)) {
+            disk.clear_incoming().with_context(name)?;
+        }
+        Ok(disk)
     }
 
     /// Removes the temporary files of uploads that the last process did not finish. Call it before the store serves, but only when no
@@ -193,8 +198,8 @@ impl Disk {
     /// Checks that the folder is still the one that was opened, with all that a store needs. A disk that fails passes this check.
     ///
     /// # Errors
-    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one. Also those of
-    /// [`Disk::check_mark`].
+    /// Somebody has removed something, or has mounted a disk here: this process would sync one disk, and write to another one. Also
+    /// those of [`Disk::check_mark`].
     pub fn check_in_place(&self) -> io::Result<()> {
         let is_gone = |name| fs::exists(self.folder.join(name)).is_ok_and(|is_there| !is_there);
         let is_other = |name, opened: &File| {

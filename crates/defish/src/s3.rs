@@ -1,7 +1,7 @@
 //! The operations of S3, for clients that know nothing of this cluster. Whatever is not here answers `NotImplemented`.
 //!
-//! The library verifies signatures (those of version 2 only in forms), and takes bodies out of their chunks. Then [`Node::answer`] says which
-//! function answers.
+//! The library verifies signatures (those of version 2 only in forms), and takes bodies out of their chunks. Then [`Node::answer`]
+//! says which function answers.
 
 mod access;
 mod checks;

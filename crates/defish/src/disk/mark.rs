@@ -19,6 +19,9 @@ use crate::{hex, locked};
 pub const NO_MARK: &str = "is no mark of a store. Put it back from a copy of this folder, or remove it: then the store begins as a new \
     one, and keeps its parts";
 
+/// See [`Disk::check_mark`].
+const SHARED_MARK: &str = "mark.shared";
+
 impl Disk {
     /// The highest id in `parts`, or 0.
     fn highest_in_parts(&self) -> u64 {
@@ -58,6 +61,8 @@ impl Disk {
                  see \"After a restore\" in crates/defish/BACKUP.md"
             );
         }
+        // The advice below does not fit these errors.
+        self.check_in_place()?;
         let folder = self.folder.display();
         self.enter_cluster(marked).with_context(|| format!(
             "the file store has not started, because it must write {folder}/mark in a new or restored cluster: \
@@ -87,22 +92,27 @@ impl Disk {
         File::create_new(self.path(id)).map(|_| id)
     }
 
-    /// Checks that nobody else has written a mark. The probe reads it, so this is a few seconds late, and never waits for the disk.
+    /// Checks that nobody else has written a mark. The probe reads it, so this is a few seconds late.
+    ///
+    /// If another cluster has taken the folder, renames the mark to [`SHARED_MARK`], so that both stores end and neither starts again. This
+    /// store may have written parts that the other one has not seen, and would delete as garbage at its next start.
     ///
     /// # Errors
     /// The mark names another store or cluster now. One that is too damaged to name any is no error.
     pub(super) fn check_mark(&self) -> io::Result<()> {
-        if let Some((expected, since)) = &*locked(&self.expected_mark)
-            && let Some(found) = self.probe.text_read_after(*since)
-            && found != *expected
-            && ids_in_mark(&found, true).is_some()
+        let expected = locked(&self.expected_mark).clone();
+        if let Some((expected, since)) = expected
+            && let Some(found) = self.probe.text_read_after(since)
+            && found != expected
+            && let Some((id, _)) = ids_in_mark(&found, true)
         {
-            let what = "was changed: the file store begins again. If another node uses this folder, too, even one of another cluster, \
-                stop that node now, and give it an empty folder. Delete nothing in this one";
-            return Err(io::Error::other(format!(
-                "{}/mark {what}",
-                self.folder.display()
-            )));
+            let mark = self.folder.join("mark");
+            if id == self.id {
+                fs::rename(&mark, self.folder.join(SHARED_MARK))?;
+                sync_path(&self.folder)?;
+            }
+            let what = "was changed, perhaps by another node that uses this folder, too: the file store begins again";
+            return Err(io::Error::other(format!("{} {what}", mark.display())));
         }
         Ok(())
     }
@@ -123,6 +133,13 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
     if folder.is_symlink() && !fs::exists(folder)? {
         let sentence = "it is a link that leads nowhere: mount the disk. If the disk is new, make the folder on it";
         return Err(io::Error::other(sentence));
+    }
+    if fs::exists(folder.join(SHARED_MARK))? {
+        return Err(io::Error::other(format!(
+            "nodes of two clusters seem to have used it at the same time. Stop all of them but one, and then remove the file \
+             {SHARED_MARK} in it. That node takes back its parts, and moves the others to `aside`: see \"File systems\" in \
+             crates/defish/OPERATIONS.md"
+        )));
     }
     for name in ["incoming", "parts"] {
         fs::create_dir_all(folder.join(name))?;
@@ -226,7 +243,13 @@ mod tests {
         ] {
             fs::write(folder.path().join("mark"), mark).unwrap();
             assert_eq!(is_in_place_after_next_read(), is_in_place, "{mark}");
+            assert_eq!(prepare(folder.path()).is_err(), mark == of_other_cluster);
         }
+        // A person lets one node go on, which then trusts none of the parts.
+        fs::write(disk.path(7), "of the other cluster").unwrap();
+        fs::remove_file(folder.path().join(SHARED_MARK)).unwrap();
+        prepare(folder.path()).unwrap();
+        assert_eq!(disk.list_aside().unwrap().len(), 1);
     }
 
     #[test]
