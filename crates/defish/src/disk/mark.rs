@@ -100,19 +100,25 @@ impl Disk {
     /// # Errors
     /// The mark names another store or cluster now. One that is too damaged to name any is no error.
     pub(super) fn check_mark(&self) -> io::Result<()> {
+        let mark = self.folder.join("mark");
+        let what = "was changed, perhaps by another node that uses this folder, too: the file store begins again";
+        let changed = || Err(io::Error::other(format!("{} {what}", mark.display())));
+        // This store may have written its mark again just after the other one had renamed it.
+        if fs::exists(self.folder.join(SHARED_MARK)).unwrap_or(false) {
+            return changed();
+        }
         let expected = locked(&self.expected_mark).clone();
         if let Some((expected, since)) = expected
             && let Some(found) = self.probe.text_read_after(since)
             && found != expected
             && let Some((id, _)) = ids_in_mark(&found, true)
         {
-            let mark = self.folder.join("mark");
-            if id == self.id {
+            // A mark without the end of its line was only cut off.
+            if id == self.id && found.ends_with('\n') {
                 fs::rename(&mark, self.folder.join(SHARED_MARK))?;
                 sync_path(&self.folder)?;
             }
-            let what = "was changed, perhaps by another node that uses this folder, too: the file store begins again";
-            return Err(io::Error::other(format!("{} {what}", mark.display())));
+            return changed();
         }
         Ok(())
     }
@@ -135,10 +141,11 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
         return Err(io::Error::other(sentence));
     }
     if fs::exists(folder.join(SHARED_MARK))? {
+        // Without a mark, the store that goes on here deletes none of the parts that it finds.
+        let _ = fs::remove_file(folder.join("mark"));
         return Err(io::Error::other(format!(
-            "nodes of two clusters seem to have used it at the same time. Stop all of them but one, and then remove the file \
-             {SHARED_MARK} in it. That node takes back its parts, and moves the others to `aside`: see \"File systems\" in \
-             crates/defish/OPERATIONS.md"
+            "nodes of two clusters seem to have used it at the same time. Stop one of them, and give it a copy of the folder. Then \
+             remove {SHARED_MARK} from both folders: each node takes back its parts, and moves the others to `aside`"
         )));
     }
     for name in ["incoming", "parts"] {
@@ -239,12 +246,16 @@ mod tests {
         for (mark, is_in_place) in [
             ("damaged", true),
             ("2a 07\n", false),
+            (&of_other_cluster[..17], false),
             (&of_other_cluster, false),
         ] {
             fs::write(folder.path().join("mark"), mark).unwrap();
             assert_eq!(is_in_place_after_next_read(), is_in_place, "{mark}");
             assert_eq!(prepare(folder.path()).is_err(), mark == of_other_cluster);
         }
+        // The other store writes its mark once more.
+        fs::write(folder.path().join("mark"), "damaged").unwrap();
+        assert!(!is_in_place_after_next_read() && prepare(folder.path()).is_err());
         // A person lets one node go on, which then trusts none of the parts.
         fs::write(disk.path(7), "of the other cluster").unwrap();
         fs::remove_file(folder.path().join(SHARED_MARK)).unwrap();
