@@ -176,7 +176,8 @@ impl Disk {
             lock,
             parts_folder,
         };
-        // The log may need this room before it can tell whether another node uses the folder. No upload goes to so full a disk anyway.
+        // Free this room now, because the Raft log may need it to start. Even if another node uses the folder, it has no uploads
+        // running on so full a disk.
         if (disk.room()).is_ok_and(|(bytes, free)| !has_room(bytes, free, FULL_FOR_UPLOADS)) {
             disk.clear_incoming().with_context(name)?;
         }

@@ -19,7 +19,7 @@ use crate::{hex, locked};
 pub const NO_MARK: &str = "is no mark of a store. Put it back from a copy of this folder, or remove it: then the store begins as a new \
     one, and keeps its parts";
 
-/// See [`Disk::check_mark`].
+/// The name that the mark gets when two clusters have used the folder. No store starts until a person has removed this file.
 const SHARED_MARK: &str = "mark.shared";
 
 impl Disk {
@@ -61,7 +61,7 @@ impl Disk {
                  see \"After a restore\" in crates/defish/BACKUP.md"
             );
         }
-        // The advice below does not fit these errors.
+        // `enter_cluster` checks this, too, but its error would get the advice to make the disk writable.
         self.check_in_place()?;
         let folder = self.folder.display();
         self.enter_cluster(marked).with_context(|| format!(
@@ -113,7 +113,7 @@ impl Disk {
             && found != expected
             && let Some((id, _)) = ids_in_mark(&found, true)
         {
-            // A mark without the end of its line was only cut off.
+            // Another cluster keeps the store's id, and writes a whole line. A mark without a line feed is only damaged.
             if id == self.id && found.ends_with('\n') {
                 fs::rename(&mark, self.folder.join(SHARED_MARK))?;
                 sync_path(&self.folder)?;
@@ -141,7 +141,7 @@ pub fn prepare(folder: &Path) -> io::Result<()> {
         return Err(io::Error::other(sentence));
     }
     if fs::exists(folder.join(SHARED_MARK))? {
-        // Without a mark, the store that goes on here deletes none of the parts that it finds.
+        // Without a mark, the next store that starts here moves all parts to `aside`, and so deletes none of the other cluster.
         let _ = fs::remove_file(folder.join("mark"));
         return Err(io::Error::other(format!(
             "nodes of two clusters seem to have used it at the same time. Stop one of them, and give it a copy of the folder. Then \

@@ -10,7 +10,7 @@ use super::request::{Request, Response, upload_id};
 use super::storing::Put;
 use crate::node::Node;
 
-/// For a smaller file, a look at the old one would cost more than the bytes that it may save.
+/// The condition of a larger PUT is checked before its bytes come. For a smaller one, that query would cost more than the bytes.
 const EARLY_CONDITION_BYTES: u64 = 1 << 20;
 
 impl Node {

@@ -15,7 +15,7 @@ use crate::index::{IndexClient, IndexError};
 /// How often the log is asked how much is left.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// `raft-client` tells operators to go on only if this command succeeds.
+/// Advice for a node that is not listed. `raft-client status` tells operators to go on only if this command succeeds, and it cannot.
 const UNLISTED: &str = ". A store also comes off the list when another one gets its address. If the name is right, keep the disk of that \
     node until `defish status` says OK and no copies are short. Then you can run `raft-client leave`";
 
